@@ -23,8 +23,8 @@ _NAMED_MAX: Final = 20  # groups, policies or shared paths in one sentence
 
 
 async def preview(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
-    who = await core.permit(
-        by, SecretsOperation.UPDATE, _PATH, lambda who: who.may(SecretsOperation.UPDATE, _PATH)
+    authorizer = await core.permit(
+        by, SecretsOperation.UPDATE, _PATH, lambda authorizer: authorizer.may(SecretsOperation.UPDATE, _PATH)
     )
     name = fields.text(params, "name")[: NAME_BYTES_MAX + 1]
     login = fields.text(params, "login")
@@ -45,9 +45,9 @@ async def preview(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON
         policies.add(ADMINISTRATORS)
     method, _, account = login.partition(":")
     receiver = f"every process of the Unix account {account}" if method == "unix" else f"the login {login}"
-    rights = [*await _rights(core, who, groups, policies), "their roles in repositories"]
+    rights = [*await _rights(core, authorizer, groups, policies), "their roles in repositories"]
     moves = [f"{receiver} gets these rights of {name}, and all later ones: {'; '.join(rights)}"]
-    if gained := await _rights(core, who, *await _held_by(core, login, person_id)):
+    if gained := await _rights(core, authorizer, *await _held_by(core, login, person_id)):
         moves.append(f"every login of {name} gets these rights of {login}: {'; '.join(gained)}")
     if method == "unix":
         moves.append(
@@ -77,13 +77,15 @@ async def _held_by(core: AccessCore, login: str, person_id: str) -> tuple[set[st
 
 
 async def _rights(
-    core: AccessCore, who: Authorizer, groups: Collection[str], policies: Collection[str]
+    core: AccessCore, authorizer: Authorizer, groups: Collection[str], policies: Collection[str]
 ) -> list[str]:
     """Puts rights into words. A share's paths are named only to somebody who may read its policy."""
     written = []
     shared = set[str]()
     for policy in sorted(policies):
-        if policy.startswith("grant-") and who.may(SecretsOperation.READ, f"sys/policies/acl/{policy}"):
+        if policy.startswith("grant-") and authorizer.may(
+            SecretsOperation.READ, f"sys/policies/acl/{policy}"
+        ):
             paths = grant_texts.capabilities(await core.opened().policies.text(policy) or "")
             shared.update(grant_texts.value_paths([path for path in paths if "read" in paths[path]]))
         else:

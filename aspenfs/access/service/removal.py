@@ -36,8 +36,11 @@ _BEFORE_A_LOGIN: Final = ("invitation", "password", "second-factor")  # credenti
 
 async def remove(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
     """Deletes a person's users and their entity. It can be repeated after an interruption."""
-    who = await core.permit(
-        by, SecretsOperation.UPDATE, _LOOKUP, lambda who: who.may(SecretsOperation.UPDATE, _LOOKUP)
+    authorizer = await core.permit(
+        by,
+        SecretsOperation.UPDATE,
+        _LOOKUP,
+        lambda authorizer: authorizer.may(SecretsOperation.UPDATE, _LOOKUP),
     )
     if unknown := params.keys() - {"name"}:
         raise errors.InvalidArgument(
@@ -55,11 +58,11 @@ async def remove(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
         *(f"{user.mount.path}/users/{user.name}" for user in users),
         f"identity/entity/id/{holder.ids[0]}",
     ]
-    caller = acting_subject(core, by, who)
+    caller = acting_subject(core, by, authorizer)
     with recorded(caller, "cluster", Act(ADMIN, "identity.remove", {"name": holder.name})):
         for path in paths:
-            who.require(_DELETE, path)
-        if use := await _use_of_name(core, holder) or await _use_in_trail(core, caller, who, holder):
+            authorizer.require(_DELETE, path)
+        if use := await _use_of_name(core, holder) or await _use_in_trail(core, caller, authorizer, holder):
             raise errors.NotPermitted(f"cannot remove {holder.name}, since {use}: offboard them instead")
         for path in paths:
             await core.request(by, _DELETE, path, {})
@@ -97,7 +100,7 @@ async def _use_of_name(core: AccessCore, holder: Holder) -> str:
     return ""
 
 
-async def _use_in_trail(core: AccessCore, caller: Subject, who: Authorizer, holder: Holder) -> str:
+async def _use_in_trail(core: AccessCore, caller: Subject, authorizer: Authorizer, holder: Holder) -> str:
     """Returns in words why the audit trail does not show that a person has never signed in, or ""."""
     records: list[JSON] = []
 
@@ -105,7 +108,7 @@ async def _use_in_trail(core: AccessCore, caller: Subject, who: Authorizer, hold
         records.extend(map(json.loads, page))
 
     async def rights() -> Subject:
-        return who.subject
+        return authorizer.subject
 
     entity = await core.opened().personal.get(holder.ids[0])
     since = fields.show_time(max(entity.created_ns - _SKEW_NS, 1))

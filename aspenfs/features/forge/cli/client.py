@@ -94,8 +94,8 @@ def on_item(callback: Callback) -> Callback:
     """Adds the arguments of `on_repository` and the argument NUMBER to a command."""
 
     @wraps(callback)
-    def call(asking: TrackerClient, /, number: int, **given: Any) -> None:
-        callback(asking, number=number or _patch_of_current_branch(asking), **given)
+    def call(tracker: TrackerClient, /, number: int, **given: Any) -> None:
+        callback(tracker, number=number or _patch_of_current_branch(tracker), **given)
 
     number_type = _ItemNumber(NUMBER.min, NUMBER.max)
     return on_repository(click.argument("number", type=number_type, shell_complete=_complete_number)(call))
@@ -108,11 +108,11 @@ class _ItemNumber(click.IntRange):
         return 0 if value == FROM_BRANCH else super().convert(value, param, ctx)
 
 
-def _patch_of_current_branch(asking: TrackerClient) -> int:
+def _patch_of_current_branch(tracker: TrackerClient) -> int:
     """Returns the open patch that follows the current branch, or else the one whose head is checked out."""
     branch = current_branch()
     patches: list[Any] = []
-    while page := asking.ask("list", state="open", before=_last_number(patches), limit=PAGE_ITEMS).items:
+    while page := tracker.ask("list", state="open", before=_last_number(patches), limit=PAGE_ITEMS).items:
         patches += page
     numbers = [patch["number"] for patch in patches if patch.get("source") == branch]
     if not numbers:  # a push to refs/for/ names no branch
@@ -122,7 +122,7 @@ def _patch_of_current_branch(asking: TrackerClient) -> int:
         ]
     if not numbers:
         raise Failure(
-            f"the branch {safe(branch)} has no open patch in {asking.name}",
+            f"the branch {safe(branch)} has no open patch in {tracker.name}",
             advice="`aspen patch create` opens one; for any other patch, give its number",
             name="NotFound",
         )
@@ -132,7 +132,7 @@ def _patch_of_current_branch(asking: TrackerClient) -> int:
             f"the branch {safe(branch)} has several open patches: {listed}",
             advice="give the number of the patch that you mean",
         )
-    if not asking.as_json:
+    if not tracker.as_json:
         click.echo(f"aspen: using patch {numbers[0]}, from the branch {safe(branch)}", err=True)
     return int(numbers[0])
 
@@ -146,10 +146,10 @@ def with_text(what: str) -> Callable[[Callback], Callback]:
 
     def decorate(callback: Callback) -> Callback:
         @wraps(callback)
-        def call(asking: TrackerClient, message: str | None, file: IO[bytes] | None, **given: Any) -> None:
+        def call(tracker: TrackerClient, message: str | None, file: IO[bytes] | None, **given: Any) -> None:
             if message is not None and file is not None:
                 raise click.UsageError("give --message or --file, not both")
-            callback(asking, text=message if file is None else read_text(file), **given)
+            callback(tracker, text=message if file is None else read_text(file), **given)
 
         file = click.option(
             "-F", "--file", type=click.File("rb"), help="Read the text from a file; - is stdin."

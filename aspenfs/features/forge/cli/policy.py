@@ -24,30 +24,30 @@ Try:
 )
 @on_repository
 @click.argument("file", type=click.File("rb"), required=False)
-def policy(asking: TrackerClient, file: IO[bytes] | None) -> None:
+def policy(tracker: TrackerClient, file: IO[bytes] | None) -> None:
     """Print the policy of REPO as TOML, or replace it by FILE (- is stdin).
 
     A FILE that lacks readers, writers or admins changes only what it names, and keeps the present rules.
     A rule has refs (a pattern), and any of: who, fast_forward, approvals, reviewers, checks.
     """
     text = None if file is None else read_text(file)
-    current = _ask_policy(asking, None)
+    current = _ask_policy(tracker, None)
     if text is not None:
         before = current["policy"]
-        current = _ask_policy(asking, text)
+        current = _ask_policy(tracker, text)
         print_policy_removals(before, current["policy"])
-        print_removed_rules(asking.name, before, current["policy"])
+        print_removed_rules(tracker.name, before, current["policy"])
         warn_of_login_names(current["policy"])
-    if asking.as_json:
+    if tracker.as_json:
         print_json(current["policy"])
     else:
         click.echo(current["text"], nl=False, color=True)
 
 
-def _ask_policy(asking: TrackerClient, text: str | None) -> Any:
-    if asking.user or uses_own_node(asking.settings):
-        return asking.ask("policy", text=text).result
-    return request(asking.settings, "forge.policy", name=asking.name, text=text)
+def _ask_policy(tracker: TrackerClient, text: str | None) -> Any:
+    if tracker.user or uses_own_node(tracker.settings):
+        return tracker.ask("policy", text=text).result
+    return request(tracker.settings, "forge.policy", name=tracker.name, text=text)
 
 
 @declare(Property.NEEDS_MEMBER)
@@ -63,15 +63,15 @@ Try:
 @click.argument("state", type=click.Choice(["pending", "success", "failure", "error"]), required=False)
 @click.option("--url", metavar="URL", help="A link to the details.")
 @click.option("--description", metavar="TEXT", help="A one-line summary of the result.")
-def check(asking: TrackerClient, /, commit: str, **report: Any) -> None:
+def check(tracker: TrackerClient, /, commit: str, **report: Any) -> None:
     """List the results of checks for COMMIT, or report the result of CHECK.
 
     Report for the id that was tested: a ref may have moved since.
     """
     if report["state"] is None and any(report.values()):
         raise click.UsageError("a report needs CHECK and one of pending, success, failure, error")
-    checks = asking.ask("checks", commit=commit, **report).result
-    if asking.as_json:
+    checks = tracker.ask("checks", commit=commit, **report).result
+    if tracker.as_json:
         print_json(checks)
         return
     rows = [[safe(row[name]) for name in ("name", "state", "author", "url", "description")] for row in checks]
@@ -94,16 +94,16 @@ To get back what a forced push has removed:
     show_default=True,
     help="The maximum number of entries to list.",
 )
-def reflog(asking: TrackerClient, ref: str, limit: int) -> None:
+def reflog(tracker: TrackerClient, ref: str, limit: int) -> None:
     """List who changed the refs of REPO, or only REF; newest first.
 
     Readers see branches and tags. Root on a member sees all refs, and the accessors of tokens.
     """
-    if asking.settings.has_node or uses_own_node(asking.settings):  # it comes before $ASPEN_ADDRESS
-        changes = replace(asking, is_local=True).ask("reflog", ref=os.fsencode(ref), limit=limit).items
+    if tracker.settings.has_node or uses_own_node(tracker.settings):  # it comes before $ASPEN_ADDRESS
+        changes = replace(tracker, is_local=True).ask("reflog", ref=os.fsencode(ref), limit=limit).items
     else:
-        changes = asking.ask("reflog", ref=ref, limit=limit).items
-    if asking.as_json:
+        changes = tracker.ask("reflog", ref=ref, limit=limit).items
+    if tracker.as_json:
         print_json(changes)
         return
     rows = [

@@ -29,22 +29,22 @@ def _required(text: str | None) -> str:
 @_revision
 @with_text("The comment, in Markdown.")
 def comment(
-    asking: TrackerClient, number: int, position: str, revision: int | None, text: str | None
+    tracker: TrackerClient, number: int, position: str, revision: int | None, text: str | None
 ) -> None:
     """Open a thread on a line. PATH:-LINE is a line of the old side."""
     params = {"position": position, "revision": revision, "text": _required(text)}
-    stored = asking.ask("open_thread", wait_s=GIT_S, number=number, **params).result
-    asking.print(stored, f"patch {number}: thread {stored['thread']}")
+    stored = tracker.ask("open_thread", wait_s=GIT_S, number=number, **params).result
+    tracker.print(stored, f"patch {number}: thread {stored['thread']}")
 
 
 @click.command()
 @on_item
 @_thread
 @with_text("The reply, in Markdown.")
-def reply(asking: TrackerClient, number: int, thread: int, text: str | None) -> None:
+def reply(tracker: TrackerClient, number: int, thread: int, text: str | None) -> None:
     """Reply in a thread."""
-    stored = asking.ask("reply", number=number, thread=thread, text=_required(text)).result
-    asking.print(stored, f"patch {number}: comment {stored['number']} in thread {thread}")
+    stored = tracker.ask("reply", number=number, thread=thread, text=_required(text)).result
+    tracker.print(stored, f"patch {number}: comment {stored['number']} in thread {thread}")
 
 
 def _set_state(name: str, state: str, summary: str) -> click.Command:
@@ -52,9 +52,9 @@ def _set_state(name: str, state: str, summary: str) -> click.Command:
     @on_item
     @_thread
     @with_text("A reply to go with it.")
-    def command(asking: TrackerClient, number: int, thread: int, text: str | None) -> None:
-        changed = asking.ask("thread_state", number=number, thread=thread, state=state, text=text).result
-        asking.print(changed, f"patch {number}: thread {thread} is {changed['state']}")
+    def command(tracker: TrackerClient, number: int, thread: int, text: str | None) -> None:
+        changed = tracker.ask("thread_state", number=number, thread=thread, state=state, text=text).result
+        tracker.print(changed, f"patch {number}: thread {thread} is {changed['state']}")
 
     return command
 
@@ -63,17 +63,17 @@ def _set_state(name: str, state: str, summary: str) -> click.Command:
 @on_item
 @click.option("--state", type=click.Choice(["open", "resolved", "all"]), default="all", show_default=True)
 @_revision
-def threads(asking: TrackerClient, number: int, state: str, revision: int | None) -> None:
+def threads(tracker: TrackerClient, number: int, state: str, revision: int | None) -> None:
     """Show the threads of a patch, with the lines that they are on now."""
     wanted = None if state == "all" else state
     listed: list[dict[str, Any]] = []
-    for entry in asking.ask("threads", wait_s=GIT_S, number=number, state=wanted, revision=revision).items:
+    for entry in tracker.ask("threads", wait_s=GIT_S, number=number, state=wanted, revision=revision).items:
         # A comment names its thread, and follows it in the list.
         if "thread" in entry:
             listed[-1]["comments"].append(entry)
         else:
             listed.append({**entry, "comments": []})
-    asking.print(listed, "\n\n".join("\n".join(_lines(thread)) for thread in listed) or "no threads")
+    tracker.print(listed, "\n\n".join("\n".join(_lines(thread)) for thread in listed) or "no threads")
 
 
 def _lines(thread: Mapping[str, Any]) -> Iterator[str]:

@@ -6,11 +6,13 @@ from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVi
 from aspenfs.features.site.api import WebPage
 
 
-async def log(place: RepositoryVisit) -> WebPage:
-    pijul = PijulRepository(place.repository)
-    page = place.visit.page_number
+async def log(repository_visit: RepositoryVisit) -> WebPage:
+    pijul = PijulRepository(repository_visit.repository)
+    page = repository_visit.visit.page_number
     titles = pijul.channel_names()
-    title = place.rest.decode(errors="replace") or (MAIN if MAIN in titles else min(titles, default=""))
+    title = repository_visit.rest.decode(errors="replace") or (
+        MAIN if MAIN in titles else min(titles, default="")
+    )
     channel = pijul.channel(title) if title else None
     names = list(channel.log)[::-1] if channel else []
     changes = [
@@ -29,4 +31,4 @@ async def log(place: RepositoryVisit) -> WebPage:
         "state": channel.state if channel else "",
         "changes": changes,
     }
-    return place.page("pijul.html", "log", page=page, has_more=len(names) > page * ROWS, **values)
+    return repository_visit.page("pijul.html", "log", page=page, has_more=len(names) > page * ROWS, **values)

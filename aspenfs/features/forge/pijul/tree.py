@@ -38,15 +38,15 @@ def log_line(name: bytes, change: Change) -> bytes:
     return "\t".join(column or "-" for column in columns).encode() + b"\n"
 
 
-def browse_root(area: MountedRepository) -> BrowseRoot:
+def browse_root(mounted: MountedRepository) -> BrowseRoot:
     """Returns forge/NAME/ for a repository of either kind."""
-    return PijulRoot(area) if area.repository.settings.kind == PIJUL else BrowseRoot(area)
+    return PijulRoot(mounted) if mounted.repository.settings.kind == PIJUL else BrowseRoot(mounted)
 
 
-def notice_for_git(area: MountedRepository) -> ForgeNode:
+def notice_for_git(mounted: MountedRepository) -> ForgeNode:
     """Returns forge/NAME.git, which no listing shows. Git follows such a file, and prints where it leads."""
     content = b"gitdir: /this is a Pijul repository: use pijul by HTTPS or SSH\n"
-    return StaticTextFile(BrowseContext(area), "notice", content, area.time_ns)
+    return StaticTextFile(BrowseContext(mounted), "notice", content, mounted.time_ns)
 
 
 class PijulRoot(BrowseRoot):
@@ -66,12 +66,12 @@ class _Directory(BrowseNode):
     is_live = True
 
     def __init__(self, view: BrowseContext, path: bytes) -> None:
-        super().__init__(view, path, view.area.time_ns)
+        super().__init__(view, path, view.mounted.time_ns)
         self._path = path
 
     @property
     def _pijul(self) -> PijulRepository:
-        return PijulRepository(self.view.area.repository)
+        return PijulRepository(self.view.mounted.repository)
 
 
 class _Channels(_Directory):
@@ -128,5 +128,5 @@ class _ChangeFile(BrowseNode):
 
     async def reader(self, caller: Caller) -> OpenFile:
         return OpenRangeFile(
-            partial(PijulRepository(self.view.area.repository).read, self._digests), 0, self._size
+            partial(PijulRepository(self.view.mounted.repository).read, self._digests), 0, self._size
         )

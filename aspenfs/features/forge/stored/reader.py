@@ -57,22 +57,22 @@ class OldRepositories:
         self.forge = old_forge(live.forge, snapshot)
         self._live = live
         self._barrier = barrier
-        self._areas: dict[bytes, MountedRepository] = {}
+        self._mounted_repositories: dict[bytes, MountedRepository] = {}
 
-    def _area(self, name: str) -> MountedRepository:
+    def _mounted(self, name: str) -> MountedRepository:
         forge = self.forge
         live = self._live
         identity = self.forge.find(name).id
-        if identity not in self._areas:
+        if identity not in self._mounted_repositories:
             owner = ApparentOwner(forge.clock.monotonic_ns, lambda: None, UserIds(0, 0))
             local = LocalFileTable(identity, {})
-            area = MountedRepository(forge, identity, live.host, live.people, no_pause, owner, local)
-            area.note_refs()  # or its first lookup of a ref would change the times
-            self._areas[identity] = area
-        return self._areas[identity]
+            mounted = MountedRepository(forge, identity, live.host, live.people, no_pause, owner, local)
+            mounted.note_refs()  # or its first lookup of a ref would change the times
+            self._mounted_repositories[identity] = mounted
+        return self._mounted_repositories[identity]
 
     async def root(self) -> Node:
-        return RepositoryNode(self, RepositoryFolder(self.forge, self._area, no_pause), b"", b"")
+        return RepositoryNode(self, RepositoryFolder(self.forge, self._mounted, no_pause), b"", b"")
 
     async def node(self, key: bytes) -> Node:
         node = await self.root()
@@ -138,9 +138,9 @@ class RepositoryNode(Node):
         inner = await self._inner.find(name, None)
         identity = self._identity
         if isinstance(inner, GitDirectory):
-            identity = inner.area.id
+            identity = inner.mounted.id
         elif isinstance(inner, BrowseRoot):
-            identity = inner.view.area.id
+            identity = inner.view.mounted.id
         return RepositoryNode(self._part, inner, b"%b/%b" % (self.place[2], name), identity)
 
     async def prepare_listing(self) -> None:

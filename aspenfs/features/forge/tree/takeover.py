@@ -47,11 +47,11 @@ def describe(node: ForgeNode) -> tuple[Any, ...]:
     match node:
         case BrowseNode():
             if node.route is None or isinstance(node, EditorDraftFile):
-                return None, node.view.area.id, "lost"
-            return node.key, node.view.area.id, "route", node.route
+                return None, node.view.mounted.id, "lost"
+            return node.key, node.view.mounted.id, "route", node.route
         case BareNode():
             details = _describe_bare(node)
-            return (node.key, node.area.id, *details) if details else (None, node.area.id, "lost")
+            return (node.key, node.mounted.id, *details) if details else (None, node.mounted.id, "lost")
         case InheritedNode():
             return node.description
     assert isinstance(node, RepositoryFolder)
@@ -94,7 +94,7 @@ class InheritedNode(ForgeNode):
 
     async def restore(
         self,
-        area_of: Callable[[bytes], MountedRepository],
+        mounted_of: Callable[[bytes], MountedRepository],
         folder: Callable[[str], ForgeNode],
         caller: Caller | None,
     ) -> ForgeNode:
@@ -106,52 +106,52 @@ class InheritedNode(ForgeNode):
         if kind == "folder":
             return folder(*details)
         with suppress(errors.NotFound):
-            area = area_of(self.repository)
-            if node := _from_description(area, kind, details):
+            mounted = mounted_of(self.repository)
+            if node := _from_description(mounted, kind, details):
                 node.key = self.key  # which may have a former version or time
                 return node
             match kind, details:
                 case "route", [route]:
-                    node = await _follow(area, route, caller)
+                    node = await _follow(mounted, route, caller)
                 case "name", [path]:
-                    node = await BareDirectory(area, b"").find(path, None)
+                    node = await BareDirectory(mounted, b"").find(path, None)
             if node and node.key == self.key:
                 return node
         raise errors.Stale("the file was changed or removed during the daemon's restart: open it again")
 
 
-def _from_description(area: MountedRepository, kind: str, details: tuple[Any, ...]) -> ForgeNode | None:
+def _from_description(mounted: MountedRepository, kind: str, details: tuple[Any, ...]) -> ForgeNode | None:
     """Makes a node of a bare repository without a lookup. Returns None if it needs one, or is gone."""
     match kind:
         case "git":
-            return GitDirectory(area, *details)
+            return GitDirectory(mounted, *details)
         case "directory":
-            return BareDirectory(area, *details)
+            return BareDirectory(mounted, *details)
         case "fixed":
             fixed = FixedFileRecord(*details)
             timeouts = ForgeCacheTimeouts(*fixed.cache_timeouts)
             if timeouts == CommonConfigFile.cache_timeouts:
-                return CommonConfigFile(area, fixed.content)
-            return FixedContentFile(area, None, fixed.content, timeouts)
+                return CommonConfigFile(mounted, fixed.content)
+            return FixedContentFile(mounted, None, fixed.content, timeouts)
         case "config":
-            return OwnConfigFile(area, *details)
+            return OwnConfigFile(mounted, *details)
         case "hook":
-            return UpdateHookFile(area)
+            return UpdateHookFile(mounted)
         case "stored":
             stored = StoredFileRecord(*details)
             timeouts = ForgeCacheTimeouts(*stored.cache_timeouts)
             for row in (rows.PACK, rows.LOOSE):  # a retired loose object has the row of a pack
                 with suppress(errors.NotFound):
-                    content = area.repository.content(row, stored.name)
-                    file = StoredObjectFile(area, stored.path, stored.name, content, timeouts)
+                    content = mounted.repository.content(row, stored.name)
+                    file = StoredObjectFile(mounted, stored.path, stored.name, content, timeouts)
                     if file.checksum == stored.checksum:
                         return file
     return None
 
 
-async def _follow(area: MountedRepository, route: bytes, caller: Caller | None) -> ForgeNode:
+async def _follow(mounted: MountedRepository, route: bytes, caller: Caller | None) -> ForgeNode:
     """Looks up a `ForgeNode.route`. It checks no access: each call on the node does."""
-    node: ForgeNode = browse_root(area)
+    node: ForgeNode = browse_root(mounted)
     for name in route.split(b"/")[1:]:
         above = node
         node = await above.find(name, caller)

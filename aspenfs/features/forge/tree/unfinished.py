@@ -43,7 +43,7 @@ _File = TypeVar("_File", LocalFile, EditorDraft)
 class _Inode(NamedTuple):
     """An inode that the kernel knows. `detail` is a file's or draft's index, or a config's uid and text."""
 
-    area_id: bytes
+    mounted_id: bytes
     kind: Literal["file", "draft", "config", "hook"]
     detail: Any
 
@@ -85,7 +85,7 @@ _Area = TypedDict(
 
 class _Handover(TypedDict):
     inodes: dict[int, _Inode]  # by inode number
-    areas: dict[bytes, _Area]  # by repository id
+    mounted_repositories: dict[bytes, _Area]  # by repository id
     places: list[_DraftName]
     drafts: list[EditorDraftRecord]
     files: list[LocalFileRecord]
@@ -93,7 +93,7 @@ class _Handover(TypedDict):
 
 
 def describe(
-    areas: Iterable[MountedRepository],
+    mounted_repositories: Iterable[MountedRepository],
     workspace: EditWorkspace,
     nodes: Mapping[int, ForgeNode],
     host: ForgeHost,
@@ -106,18 +106,18 @@ def describe(
     for ino, node in nodes.items():
         match node:
             case LocalFileNode():
-                inodes[ino] = _Inode(node.area.id, "file", _index_in(files, node.local))
+                inodes[ino] = _Inode(node.mounted.id, "file", _index_in(files, node.local))
             case EditorDraftFile():
-                inodes[ino] = _Inode(node.view.area.id, "draft", _index_in(drafts, node.draft))
+                inodes[ino] = _Inode(node.view.mounted.id, "draft", _index_in(drafts, node.draft))
             case OwnConfigFile(is_stored=False):
-                inodes[ino] = _Inode(node.area.id, "config", (node.uid, node.content))
+                inodes[ino] = _Inode(node.mounted.id, "config", (node.uid, node.content))
             case UpdateHookFile():
-                inodes[ino] = _Inode(node.area.id, "hook", None)
-    area_descriptions = {area.id: _describe_area(area, files) for area in areas}
+                inodes[ino] = _Inode(node.mounted.id, "hook", None)
+    mounted_descriptions = {mounted.id: _describe_mounted(mounted, files) for mounted in mounted_repositories}
     places = [_DraftName(place, _index_in(drafts, draft)) for place, draft in workspace.drafts()]
     handover = _Handover(
         inodes=inodes,
-        areas=area_descriptions,
+        mounted_repositories=mounted_descriptions,
         places=places,
         drafts=[draft.describe() for draft in drafts],
         files=[file.describe() for file in files],
@@ -130,25 +130,27 @@ def _index_in(indexes: dict[_File, int], file: _File) -> int:
     return indexes.setdefault(file, len(indexes))
 
 
-def _describe_area(area: MountedRepository, files: dict[LocalFile, int]) -> _Area:
+def _describe_mounted(mounted: MountedRepository, files: dict[LocalFile, int]) -> _Area:
     local_names = [
         _LocalName(path, _index_in(files, file), is_open=bool(file.open), is_copy=bool(file.at_utime))
-        for path, file in area.local.files().items()
+        for path, file in mounted.local.files().items()
     ]
-    work_names = [_WorkName(path, _index_in(files, file)) for path, file in area.work.table.files().items()]
+    work_names = [
+        _WorkName(path, _index_in(files, file)) for path, file in mounted.work.table.files().items()
+    ]
     return {
         "local": local_names,
         "work": work_names,
-        "accepted": area.accepted.items(),
-        "deletions": list(area.push_deletions.items()),
-        "pack names": area.pack_names.items(),
-        "creation": area.creation.describe(),
+        "accepted": mounted.accepted.items(),
+        "deletions": list(mounted.push_deletions.items()),
+        "pack names": mounted.pack_names.items(),
+        "creation": mounted.creation.describe(),
     }
 
 
 def resume(
     description: Mapping[str, Any],
-    area_of: Callable[[bytes], MountedRepository],
+    mounted_of: Callable[[bytes], MountedRepository],
     workspace: EditWorkspace,
     host: ForgeHost,
 ) -> dict[int, ForgeNode]:
@@ -164,24 +166,24 @@ def resume(
     drafts = list(map(EditorDraft.resumed, handover["drafts"]))
     for place, draft_index in handover["places"]:
         workspace.keep_draft(place, drafts[draft_index])
-    for area_id, area_description in handover["areas"].items():
+    for mounted_id, mounted_description in handover["mounted_repositories"].items():
         with suppress(errors.Stale):  # the repository was deleted during the pause
-            _resume_area(area_of(area_id), area_description, files)
+            _resume_mounted(mounted_of(mounted_id), mounted_description, files)
 
     nodes: dict[int, ForgeNode] = {}
-    for ino, (area_id, kind, detail) in handover["inodes"].items():
+    for ino, (mounted_id, kind, detail) in handover["inodes"].items():
         with suppress(errors.Stale):
-            area = area_of(area_id)
+            mounted = mounted_of(mounted_id)
             match kind:
                 case "file":
-                    nodes[ino] = LocalFileNode(area, files[detail])
+                    nodes[ino] = LocalFileNode(mounted, files[detail])
                 case "draft":
-                    nodes[ino] = EditorDraftFile(BrowseContext(area), drafts[detail])
+                    nodes[ino] = EditorDraftFile(BrowseContext(mounted), drafts[detail])
                 case "config":
                     uid, content = detail
-                    nodes[ino] = OwnConfigFile(area, uid, content, is_stored=False)
+                    nodes[ino] = OwnConfigFile(mounted, uid, content, is_stored=False)
                 case "hook":
-                    nodes[ino] = UpdateHookFile(area)
+                    nodes[ino] = UpdateHookFile(mounted)
 
     # A file with an inode may still be reopened. Any other is freed unless it has got a name again.
     files_with_inode = {node.local for node in nodes.values() if isinstance(node, LocalFileNode)}
@@ -190,27 +192,27 @@ def resume(
     return nodes
 
 
-def _resume_area(area: MountedRepository, description: _Area, files: Sequence[LocalFile]) -> None:
+def _resume_mounted(mounted: MountedRepository, description: _Area, files: Sequence[LocalFile]) -> None:
     for path, file_index, is_open, is_copy in description["local"]:
         directory = posixpath.dirname(path)
-        if QUARANTINE.fullmatch(directory) and area.local.get(directory) is None:
+        if QUARANTINE.fullmatch(directory) and mounted.local.get(directory) is None:
             continue  # the push that owned this directory has exited
         file = files[file_index]
-        area.local.add(path, file)
+        mounted.local.add(path, file)
         if not is_open and not file.is_lost:
             file.changed()  # the ledger has the content of a ref's lock once that is closed
         if is_copy:
-            file.at_utime = partial(_store_copy, area, path)
+            file.at_utime = partial(_store_copy, mounted, path)
     for path, file_index in description["work"]:
-        area.work.table.add(path, files[file_index])
+        mounted.work.table.add(path, files[file_index])
     for key, fields in description["accepted"]:
         change = RefChange(*fields)
-        area.accepted.keep(key, change, len(change.name))
+        mounted.accepted.keep(key, change, len(change.name))
     for push, deletions in description["deletions"]:
-        area.push_deletions[push] = [RefChange(*fields) for fields in deletions]
+        mounted.push_deletions[push] = [RefChange(*fields) for fields in deletions]
     for pushed_name, stored_name in description["pack names"]:
-        area.pack_names.keep(pushed_name, stored_name, len(stored_name))
-    area.creation.resume(description["creation"])
+        mounted.pack_names.keep(pushed_name, stored_name, len(stored_name))
+    mounted.creation.resume(description["creation"])
 
 
 def reopen(node: ForgeNode, description: Sequence[Any]) -> OpenFile:
@@ -223,19 +225,19 @@ def reopen(node: ForgeNode, description: Sequence[Any]) -> OpenFile:
             return OpenEditorDraft(node.view, node.draft)
         case UpdateHookFile():
             hook = decode(UpdateHookRecord, description)
-            return OpenUpdateHookFile(node.area, node.area.people.who(hook.uid, hook.gid), hook.unread)
+            return OpenUpdateHookFile(node.mounted, node.mounted.people.who(hook.uid, hook.gid), hook.unread)
     raise errors.Lost("this file was lost when the daemon restarted")
 
 
-def _handler(area: MountedRepository, file: LocalFile) -> GitWriteHandler:
-    return GitWriteHandler(area, Opener(file.uid, file.gid, file.pid))
+def _handler(mounted: MountedRepository, file: LocalFile) -> GitWriteHandler:
+    return GitWriteHandler(mounted, Opener(file.uid, file.gid, file.pid))
 
 
-async def _store_copy(area: MountedRepository, path: bytes, file: LocalFile) -> None:
-    await _handler(area, file).store_copy(path, file)
+async def _store_copy(mounted: MountedRepository, path: bytes, file: LocalFile) -> None:
+    await _handler(mounted, file).store_copy(path, file)
 
 
 async def _check_closed(node: LocalFileNode) -> None:
-    for path, file in node.area.local.files().items():
-        if file is node.local and (check := _handler(node.area, file).check_of(path, file)):
+    for path, file in node.mounted.local.files().items():
+        if file is node.local and (check := _handler(node.mounted, file).check_of(path, file)):
             await check()

@@ -43,7 +43,7 @@ def shown_bits(folders: FolderModes, prefix: bytes) -> int:
 
 
 async def set_mode(
-    folders: FolderModes, who: Authorizer, prefix: bytes, mode: int, *, has_made_it: bool
+    folders: FolderModes, authorizer: Authorizer, prefix: bytes, mode: int, *, has_made_it: bool
 ) -> None:
     """Sets the mode of a directory that this user has made. Any other directory keeps its own.
 
@@ -52,18 +52,20 @@ async def set_mode(
     retry = Retry()
     while retry.attempt():
         with suppress(errors.Conflict):
-            return await _try_mode(folders, who, prefix, mode, has_made_it=has_made_it)
+            return await _try_mode(folders, authorizer, prefix, mode, has_made_it=has_made_it)
 
 
 async def _try_mode(
-    folders: FolderModes, who: Authorizer, prefix: bytes, mode: int, *, has_made_it: bool
+    folders: FolderModes, authorizer: Authorizer, prefix: bytes, mode: int, *, has_made_it: bool
 ) -> None:
-    uid = who.identity.uid
+    uid = authorizer.identity.uid
     path = ExactPath(f"keys/{as_text(prefix)}")
     marker = folders.marker(prefix)
     before = key_modes.directory_mode_of(marker)
     is_own = has_made_it if marker is None else key_modes.may_change(uid, marker)
-    may_make_it = who.may_create_below(path[:-1]) or who.may(SecretsOperation.CREATE, ExactPath(path[:-1]))
+    may_make_it = authorizer.may_create_below(path[:-1]) or authorizer.may(
+        SecretsOperation.CREATE, ExactPath(path[:-1])
+    )
     if not (is_own and may_make_it):
         if key_modes.closes(mode, before, is_directory=True) and not folders.is_guarded(prefix):
             raise errors.NotPermitted(
@@ -71,12 +73,12 @@ async def _try_mode(
             )
         return
     mode = mode & key_modes.DIRECTORY_MODE | 0o700  # the owner's bits stand for policies here
-    if not who.may_all(SecretsOperation.READ, path):
+    if not authorizer.may_all(SecretsOperation.READ, path):
         mode &= before  # or this user could read in kv/ what somebody else has written since
     if mode == before:
         return
     creator = {} if marker else {key_modes.CREATOR: uid or 0}
-    with who.record(SecretsOperation.UPDATE, path):
+    with authorizer.record(SecretsOperation.UPDATE, path):
         await folders.change(prefix, marker, {MODE: mode, **creator})
 
 

@@ -29,11 +29,11 @@ class EnvironmentView(EngineView):
     async def prepare(self, path: str, names: Sequence[str]) -> None:
         await self._secrets.prepare(path, names)
 
-    async def names(self, who: Authorizer, path: str) -> NamePager:
-        return await self._secrets.names(who, path)
+    async def names(self, authorizer: Authorizer, path: str) -> NamePager:
+        return await self._secrets.names(authorizer, path)
 
-    async def find(self, who: Authorizer, path: str) -> ViewStat:
-        view_stat = await self._secrets.find(who, path)
+    async def find(self, authorizer: Authorizer, path: str) -> ViewStat:
+        view_stat = await self._secrets.find(authorizer, path)
         size = 0
         if stat.S_ISDIR(view_stat.mode):
             return view_stat
@@ -42,15 +42,15 @@ class EnvironmentView(EngineView):
             size = len(environment_file(stored.value.fields()))
         return view_stat._replace(mode=view_stat.mode & ~stat.S_IWUSR, size=size)
 
-    async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+    async def open(self, authorizer: Authorizer, path: str, flags: int) -> OpenFile:
         if flags & (os.O_ACCMODE | os.O_TRUNC):
             raise errors.AccessDenied("cannot write to an environment file: write to the secret instead")
-        value, version = await self._secrets.read(who, secret_of(path))
+        value, version = await self._secrets.read(authorizer, secret_of(path))
         return VersionFile(environment_file(value.fields()), version)
 
-    async def read_again(self, who: Authorizer, path: str, version: int) -> bytes:
+    async def read_again(self, authorizer: Authorizer, path: str, version: int) -> bytes:
         secret = secret_of(path)
         value, _ = await self._secrets.read(
-            who, secret, await self._secrets.version_parameter(secret, version)
+            authorizer, secret, await self._secrets.version_parameter(secret, version)
         )
         return environment_file(value.fields())

@@ -59,10 +59,10 @@ class _HistoryView(EngineView):
     def listed_at(self, path: str) -> str:
         return f"{self.mount}/metadata/{path}".rstrip("/") + "/"
 
-    def directory(self, who: Authorizer, path: str) -> ViewStat:
-        if path and not who.may_reach(self.listed_at(path)):
+    def directory(self, authorizer: Authorizer, path: str) -> ViewStat:
+        if path and not authorizer.may_reach(self.listed_at(path)):
             raise errors.NotFound(path)
-        found = directory(listed=who.may(SecretsOperation.LIST, self.listed_at(path)))
+        found = directory(listed=authorizer.may(SecretsOperation.LIST, self.listed_at(path)))
         return dated(found, self.versions.directories.times(path))
 
     def names_in(self, path: str, after: str, limit: int) -> tuple[Sequence[str], str | None]:
@@ -78,36 +78,36 @@ class _HistoryView(EngineView):
 class VersionsView(_HistoryView):
     """Shows each secret as a directory with one read-only file for each version number."""
 
-    async def find(self, who: Authorizer, path: str) -> ViewStat:
+    async def find(self, authorizer: Authorizer, path: str) -> ViewStat:
         secret, _, number = path.rpartition("/")
         if number.isdecimal() and secret:
             metadata = await self.versions.metadata(secret)
             version = metadata.versions.get(int(number)) if metadata is not None else None
             if version is not None and version.is_readable(self.versions.clock.time_ns()):
                 data = f"{self.mount}/data/{secret}"
-                reads = who.may(SecretsOperation.READ, data, {"version": int(number)})
-                reads = reads and not await self._is_withheld(who, secret, int(number))
-                deletes = who.may(SecretsOperation.UPDATE, f"{self.mount}/delete/{secret}")
-                if not (reads or deletes or who.may(SecretsOperation.LIST, self.listed_at(secret))):
-                    raise who.hide(data)
+                reads = authorizer.may(SecretsOperation.READ, data, {"version": int(number)})
+                reads = reads and not await self._is_withheld(authorizer, secret, int(number))
+                deletes = authorizer.may(SecretsOperation.UPDATE, f"{self.mount}/delete/{secret}")
+                if not (reads or deletes or authorizer.may(SecretsOperation.LIST, self.listed_at(secret))):
+                    raise authorizer.hide(data)
                 size = self.versions.size(secret, int(number))
                 return value_file(size, version.created_ns, reads=reads, writes=False)
         if (metadata := await self.versions.metadata(path) if path else None) is not None:
-            found = self.directory(who, path)
+            found = self.directory(authorizer, path)
             changed_ns = max(found.time_ns, metadata.updated_ns)  # the versions are among its names
             return dated(found, FolderTime(changed_ns, changed_ns))
         if self.is_directory(path):
-            return self.directory(who, path)
+            return self.directory(authorizer, path)
         raise errors.NotFound(path)
 
-    async def _is_withheld(self, who: Authorizer, secret: str, number: int) -> bool:
+    async def _is_withheld(self, authorizer: Authorizer, secret: str, number: int) -> bool:
         def may_read(path: str) -> bool:
-            return who.may(SecretsOperation.READ, from_root(self.mount, path))
+            return authorizer.may(SecretsOperation.READ, from_root(self.mount, path))
 
         return await self.versions.is_withheld(secret, number, may_read)
 
-    async def names(self, who: Authorizer, path: str) -> NamePager:
-        who.require(SecretsOperation.LIST, self.listed_at(path))
+    async def names(self, authorizer: Authorizer, path: str) -> NamePager:
+        authorizer.require(SecretsOperation.LIST, self.listed_at(path))
         metadata = await self.versions.metadata(path) if path else None
         numbers = [str(number) for number in metadata.versions] if metadata is not None else []
 
@@ -117,20 +117,22 @@ class VersionsView(_HistoryView):
 
         return listed
 
-    async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+    async def open(self, authorizer: Authorizer, path: str, flags: int) -> OpenFile:
         if flags & os.O_ACCMODE != os.O_RDONLY:
             raise errors.AccessDenied("cannot write to a version of a secret: versions are read-only")
         secret, _, number = path.rpartition("/")
-        response = await who.request(
+        response = await authorizer.request(
             SecretsOperation.READ, f"{self.mount}/data/{secret}", {"version": int(number)}
         )
         if response.data is None or response.data["data"] is None:
             raise errors.NotFound(path)
         return FrozenFile(SecretValue.of_fields(response.data["data"]).content)
 
-    async def remove(self, who: Authorizer, path: str) -> None:
+    async def remove(self, authorizer: Authorizer, path: str) -> None:
         secret, _, number = path.rpartition("/")
-        await who.request(SecretsOperation.UPDATE, f"{self.mount}/delete/{secret}", {"versions": [number]})
+        await authorizer.request(
+            SecretsOperation.UPDATE, f"{self.mount}/delete/{secret}", {"versions": [number]}
+        )
 
 
 class MetadataView(_HistoryView):
@@ -138,46 +140,46 @@ class MetadataView(_HistoryView):
     directory.
     """
 
-    async def find(self, who: Authorizer, path: str) -> ViewStat:
+    async def find(self, authorizer: Authorizer, path: str) -> ViewStat:
         if self.is_directory(path):
-            return self.directory(who, path)
+            return self.directory(authorizer, path)
         policy_path = f"{self.mount}/metadata/{path}"
-        reads = who.may(SecretsOperation.READ, policy_path)
-        writes = who.may(SecretsOperation.UPDATE, policy_path)
+        reads = authorizer.may(SecretsOperation.READ, policy_path)
+        writes = authorizer.may(SecretsOperation.UPDATE, policy_path)
         metadata = await self.versions.metadata(path)
         if metadata is None or not (reads or writes):
             raise errors.NotFound(path)
         shown = await self.engine.handle(SecretsRequest(SecretsOperation.READ, f"metadata/{path}"))
         return value_file(len(_text(shown)), metadata.updated_ns, reads=reads, writes=writes)
 
-    async def names(self, who: Authorizer, path: str) -> NamePager:
-        who.require(SecretsOperation.LIST, self.listed_at(path))
+    async def names(self, authorizer: Authorizer, path: str) -> NamePager:
+        authorizer.require(SecretsOperation.LIST, self.listed_at(path))
         return partial(self.names_in, path)
 
-    async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+    async def open(self, authorizer: Authorizer, path: str, flags: int) -> OpenFile:
         policy_path = f"{self.mount}/metadata/{path}"
         if flags & os.O_ACCMODE == os.O_RDONLY:
-            return FrozenFile(_text(await who.request(SecretsOperation.READ, policy_path)))
-        await who.check(SecretsOperation.UPDATE, policy_path)
-        return SubmissionFile(partial(self._change_settings, who, path), _check_start)
+            return FrozenFile(_text(await authorizer.request(SecretsOperation.READ, policy_path)))
+        await authorizer.check(SecretsOperation.UPDATE, policy_path)
+        return SubmissionFile(partial(self._change_settings, authorizer, path), _check_start)
 
-    async def truncate(self, who: Authorizer, path: str, size: int) -> None:
+    async def truncate(self, authorizer: Authorizer, path: str, size: int) -> None:
         """Does nothing, so that a shell's `>`, which truncates first, works."""
 
-    async def remove(self, who: Authorizer, path: str) -> None:
+    async def remove(self, authorizer: Authorizer, path: str) -> None:
         """Permanently deletes the secret with all its versions."""
-        await who.request(SecretsOperation.DELETE, f"{self.mount}/metadata/{path}")
+        await authorizer.request(SecretsOperation.DELETE, f"{self.mount}/metadata/{path}")
 
-    async def _change_settings(self, who: Authorizer, path: str, text: bytes) -> None:
+    async def _change_settings(self, authorizer: Authorizer, path: str, text: bytes) -> None:
         """Applies the JSON written to a metadata file."""
         data = _settings(text)
         policy_path = f"{self.mount}/metadata/{path}"
-        is_refused = not who.may(SecretsOperation.UPDATE, policy_path, data)
-        if is_refused and who.may(SecretsOperation.READ, policy_path):
+        is_refused = not authorizer.may(SecretsOperation.UPDATE, policy_path, data)
+        if is_refused and authorizer.may(SecretsOperation.READ, policy_path):
             # An editor writes all settings back, also those that a share does not let it change.
-            stored = (await who.request(SecretsOperation.READ, policy_path)).data or {}
+            stored = (await authorizer.request(SecretsOperation.READ, policy_path)).data or {}
             data = {name: value for name, value in data.items() if value != stored.get(name)}
-        await who.request(SecretsOperation.UPDATE, policy_path, data)
+        await authorizer.request(SecretsOperation.UPDATE, policy_path, data)
 
 
 def _text(shown: SecretsResponse) -> bytes:

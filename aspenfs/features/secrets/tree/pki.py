@@ -78,42 +78,42 @@ class PkiView(EngineView):
         self._core = place.core
 
     async def _ask(
-        self, who: Authorizer, operation: SecretsOperation, path: str, data: Mapping[str, Any]
+        self, authorizer: Authorizer, operation: SecretsOperation, path: str, data: Mapping[str, Any]
     ) -> SecretsResponse:
-        response = await who.request(operation, f"{self._mount}/{path}", data)
+        response = await authorizer.request(operation, f"{self._mount}/{path}", data)
         assert not response.errors  # only the paths of single issuers and keys return errors; others raise
         return response
 
-    def _row(self, who: Authorizer, role: str, name: str = "") -> str:
+    def _row(self, authorizer: Authorizer, role: str, name: str = "") -> str:
         """Returns the row of the caller's certificate `name` of a role; without a name, the prefix of all."""
-        return f"{ISSUED}{who.identity.uid}/{role}/{name}"
+        return f"{ISSUED}{authorizer.identity.uid}/{role}/{name}"
 
     # --- looking ---
 
-    async def find(self, who: Authorizer, path: str) -> ViewStat:
+    async def find(self, authorizer: Authorizer, path: str) -> ViewStat:
         match path.split("/"):
             case [""]:
                 return directory(listed=True)
             case [name] if name in PUBLIC:
                 return public_file(await self._public_content(name))
             case ["roles"]:
-                return directory(listed=who.may(SecretsOperation.LIST, f"{self._mount}/roles/"))
-            case ["roles", role] if self._may_use(who, role) and self._is_shown(who, role):
+                return directory(listed=authorizer.may(SecretsOperation.LIST, f"{self._mount}/roles/"))
+            case ["roles", role] if self._may_use(authorizer, role) and self._is_shown(authorizer, role):
                 return directory(listed=True)
-            case ["roles", role, "csr"] if self._may_use(who, role):
+            case ["roles", role, "csr"] if self._may_use(authorizer, role):
                 return directory(listed=True)
-            case ["roles", role, "csr", file] if file.endswith(".csr") and self._may_use(who, role):
+            case ["roles", role, "csr", file] if file.endswith(".csr") and self._may_use(authorizer, role):
                 return ViewStat(stat.S_IFREG | 0o200)  # it takes a request, and keeps none
             case ["roles", role, "csr", file] if file.endswith(".pem"):
-                issued = await self._issued(who, role, file.removesuffix(".pem"), SIGNED)
+                issued = await self._issued(authorizer, role, file.removesuffix(".pem"), SIGNED)
                 return ViewStat(stat.S_IFREG | 0o400, len(_file(issued, "full.pem")), issued.time_ns)
             case ["roles", role, name]:
-                await self._issued(who, role, name)
+                await self._issued(authorizer, role, name)
                 return directory(listed=True)
             case ["roles", role, name, file] if file in _FILES:
-                issued = await self._issued(who, role, name)
+                issued = await self._issued(authorizer, role, name)
                 return ViewStat(stat.S_IFREG | 0o400, len(_file(issued, file)), issued.time_ns)
-            case ["files", *below] if self._may_see_all(who):
+            case ["files", *below] if self._may_see_all(authorizer):
                 if not below or self._storage.stat(path) or self._storage.names(f"{path}/", limit=1):
                     return directory(listed=True)
                 content, time_ns = await self._file_of_any_owner(path)
@@ -126,9 +126,9 @@ class PkiView(EngineView):
             return await _BUNDLES[name](await Hierarchy.of(self._core, self._pki))
         return _public(name, await self._engine.handle(SecretsRequest(SecretsOperation.READ, PUBLIC[name])))
 
-    def _may_see_all(self, who: Authorizer) -> bool:
+    def _may_see_all(self, authorizer: Authorizer) -> bool:
         operations = SecretsOperation.READ, SecretsOperation.LIST
-        return all(who.may_all(operation, f"{self._mount}/{ISSUED}") for operation in operations)
+        return all(authorizer.may_all(operation, f"{self._mount}/{ISSUED}") for operation in operations)
 
     async def _file_of_any_owner(self, path: str) -> tuple[bytes, int]:
         """Returns the content and the mtime of a file below files/."""
@@ -138,39 +138,42 @@ class PkiView(EngineView):
         issued, _ = await owned.load(self._pki, row)
         return _file(issued, file), issued.time_ns
 
-    def _may_use(self, who: Authorizer, role: str) -> bool:
+    def _may_use(self, authorizer: Authorizer, role: str) -> bool:
         return any(
-            who.may(SecretsOperation.UPDATE, f"{self._mount}/{kind}/{role}") for kind in ("issue", "sign")
+            authorizer.may(SecretsOperation.UPDATE, f"{self._mount}/{kind}/{role}")
+            for kind in ("issue", "sign")
         )
 
-    def _is_shown(self, who: Authorizer, role: str) -> bool:
+    def _is_shown(self, authorizer: Authorizer, role: str) -> bool:
         """Whether a role exists, or the user still has certificates of a deleted one."""
-        return bool(self._storage.stat(f"role/{role}") or self._storage.names(self._row(who, role), limit=1))
+        return bool(
+            self._storage.stat(f"role/{role}") or self._storage.names(self._row(authorizer, role), limit=1)
+        )
 
-    async def _issued(self, who: Authorizer, role: str, name: str, kind: str = "") -> OwnedCertificate:
+    async def _issued(self, authorizer: Authorizer, role: str, name: str, kind: str = "") -> OwnedCertificate:
         """Loads one of the caller's certificates. `kind` is SIGNED for one from a CSR."""
-        return (await owned.load(self._pki, self._row(who, role, kind + name)))[0]
+        return (await owned.load(self._pki, self._row(authorizer, role, kind + name)))[0]
 
-    async def names(self, who: Authorizer, path: str) -> NamePager:
+    async def names(self, authorizer: Authorizer, path: str) -> NamePager:
         match path.split("/"):
             case [""]:
-                return fixed_names([*PUBLIC, "roles", *(["files"] if self._may_see_all(who) else [])])
+                return fixed_names([*PUBLIC, "roles", *(["files"] if self._may_see_all(authorizer) else [])])
             case ["files", *_]:
-                await self.find(who, path)
+                await self.find(authorizer, path)
                 below = {name.rstrip("/") for name in self._storage.names(f"{path}/")}
                 if self._storage.stat(path):  # it is the directory of one certificate
                     below.update(_WITHOUT_KEY)
                 return fixed_names(sorted(below))
             case ["roles"]:
                 try:
-                    listing = await self._ask(who, SecretsOperation.LIST, "roles", {})
+                    listing = await self._ask(authorizer, SecretsOperation.LIST, "roles", {})
                 except errors.NotFound:
                     return fixed_names(())
                 return fixed_names((listing.data or {})["keys"])
             case ["roles", role]:
-                return partial(self._listed, self._row(who, role), [REQUESTS], "")
+                return partial(self._listed, self._row(authorizer, role), [REQUESTS], "")
             case ["roles", role, "csr"]:
-                return partial(self._listed, self._row(who, role, SIGNED), [], ".pem")
+                return partial(self._listed, self._row(authorizer, role, SIGNED), [], ".pem")
         return fixed_names(_FILES)
 
     def _listed(
@@ -186,34 +189,36 @@ class PkiView(EngineView):
 
     # --- issuing ---
 
-    async def make_directory(self, who: Authorizer, path: str) -> None:
+    async def make_directory(self, authorizer: Authorizer, path: str) -> None:
         match path.split("/"):
             case ["roles", role, name]:
-                row = self._row(who, role, name)
+                row = self._row(authorizer, role, name)
                 if self._storage.stat(row) is not None or name == REQUESTS:
                     raise errors.AlreadyExists(path)
-                names = await self._further_names(who, role, name)
+                names = await self._further_names(authorizer, role, name)
                 request = names or directory_names.plain_request(name)
-                issued = await self._ask(who, SecretsOperation.UPDATE, f"issue/{role}", request)
+                issued = await self._ask(authorizer, SecretsOperation.UPDATE, f"issue/{role}", request)
                 try:
                     with slots.completing():
-                        await self._storage.commit({row: self._packed(who, issued, names=names)}, {row: 0})
+                        await self._storage.commit(
+                            {row: self._packed(authorizer, issued, names=names)}, {row: 0}
+                        )
                 except errors.Conflict:  # a program may have read the key of the other mkdir(1) already
                     raise errors.AlreadyExists(path) from None
             case _:
                 raise errors.AccessDenied(path)
 
-    async def _further_names(self, who: Authorizer, role: str, name: str) -> NameFields | None:
+    async def _further_names(self, authorizer: Authorizer, role: str, name: str) -> NameFields | None:
         """Returns the request for a directory's name, or None if that is only a common name.
 
         Raises UpgradeNeeded while a member could not renew such a certificate.
         """
-        if self._core is None or not who.may(SecretsOperation.UPDATE, f"{self._mount}/issue/{role}"):
+        if self._core is None or not authorizer.may(SecretsOperation.UPDATE, f"{self._mount}/issue/{role}"):
             return None
         store = self._core.store
         is_below_level = store.level < levels.CERTIFICATE_NAMES
         names = await directory_names.request_for(
-            self._pki, role, name, who.identity, prefers_plain=is_below_level
+            self._pki, role, name, authorizer.identity, prefers_plain=is_below_level
         )
         if names == directory_names.plain_request(name):
             return None
@@ -221,7 +226,11 @@ class PkiView(EngineView):
         return names
 
     def _packed(
-        self, who: Authorizer, response: SecretsResponse, csr: str = "", names: NameFields | None = None
+        self,
+        authorizer: Authorizer,
+        response: SecretsResponse,
+        csr: str = "",
+        names: NameFields | None = None,
     ) -> bytes:
         data = response.data or {}
         issued = OwnedCertificate(
@@ -234,80 +243,84 @@ class PkiView(EngineView):
             policy=self._policy,
             names=names,
         )
-        return (owned_by(self._core, who.identity, issued) if self._core else issued).packed()
+        return (owned_by(self._core, authorizer.identity, issued) if self._core else issued).packed()
 
-    async def touch(self, who: Authorizer, path: str, mtime_ns: int) -> None:
+    async def touch(self, authorizer: Authorizer, path: str, mtime_ns: int) -> None:
         match path.split("/"):
             case ["roles", role, name] if name != REQUESTS:
                 await retry_on_conflict(
-                    partial(self._renew, who, OwnedName.of_row(self._row(who, role, name)))
+                    partial(self._renew, authorizer, OwnedName.of_row(self._row(authorizer, role, name)))
                 )
 
-    async def _renew(self, who: Authorizer, name: OwnedName) -> None:
+    async def _renew(self, authorizer: Authorizer, name: OwnedName) -> None:
         assert self._core is not None
         renewal = await Renewal.of(self._core, self._mount, self._pki, name)
-        await renewal.run_for(who)
+        await renewal.run_for(authorizer)
 
-    async def remove_directory(self, who: Authorizer, path: str) -> None:
+    async def remove_directory(self, authorizer: Authorizer, path: str) -> None:
         """Revokes one of the caller's certificates. The right to issue with its role, or to revoke, is
         needed.
         """
         match path.split("/"):
             case ["roles", role, name]:
                 revoke = f"{self._mount}/revoke"
-                if not who.may(SecretsOperation.UPDATE, f"{self._mount}/issue/{role}"):
-                    who.require(SecretsOperation.UPDATE, revoke)
-                with who.record(SecretsOperation.UPDATE, revoke):
-                    await owned.give_up(self._pki, self._row(who, role, name))
+                if not authorizer.may(SecretsOperation.UPDATE, f"{self._mount}/issue/{role}"):
+                    authorizer.require(SecretsOperation.UPDATE, revoke)
+                with authorizer.record(SecretsOperation.UPDATE, revoke):
+                    await owned.give_up(self._pki, self._row(authorizer, role, name))
             case _:
                 raise errors.AccessDenied(path)
 
-    async def remove(self, who: Authorizer, path: str) -> None:
+    async def remove(self, authorizer: Authorizer, path: str) -> None:
         match path.split("/"):
             case ["roles", role, "csr", file] if file.endswith(".pem"):
-                await self._storage.commit({self._row(who, role, SIGNED + file.removesuffix(".pem")): None})
+                await self._storage.commit(
+                    {self._row(authorizer, role, SIGNED + file.removesuffix(".pem")): None}
+                )
             case _:
                 raise errors.AccessDenied(
                     f"{path}: cannot be removed on its own; rmdir(1) on its directory revokes the certificate"
                 )
 
-    async def truncate(self, who: Authorizer, path: str, size: int) -> None:
+    async def truncate(self, authorizer: Authorizer, path: str, size: int) -> None:
         """Does nothing, so that a shell's `>`, which truncates first, works."""
 
     # --- open files ---
 
-    async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+    async def open(self, authorizer: Authorizer, path: str, flags: int) -> OpenFile:
         if flags & os.O_ACCMODE != os.O_RDONLY:
-            return await self.create(who, path, flags)
+            return await self.create(authorizer, path, flags)
         match path.split("/"):
             case [name] if name in _BUNDLES:
-                with who.record(SecretsOperation.READ, f"{self._mount}/{name}"):
+                with authorizer.record(SecretsOperation.READ, f"{self._mount}/{name}"):
                     return FrozenFile(await self._public_content(name))
             case [name] if name in PUBLIC:
-                response = await self._ask(who, SecretsOperation.READ, PUBLIC[name], {})
+                response = await self._ask(authorizer, SecretsOperation.READ, PUBLIC[name], {})
                 return FrozenFile(_public(name, response))
             case ["roles", role, "csr", file]:
-                signed = await self._issued(who, role, file.removesuffix(".pem"), SIGNED)
+                signed = await self._issued(authorizer, role, file.removesuffix(".pem"), SIGNED)
                 return FrozenFile(_file(signed, "full.pem"))
             case ["roles", role, name, file]:
-                with who.record(SecretsOperation.READ, f"{self._mount}/{path}"):  # its owner needs no policy
-                    return FrozenFile(_file(await self._issued(who, role, name), file))
-            case ["files", *_] if self._may_see_all(who):
-                await who.check(SecretsOperation.READ, f"{self._mount}/{path}")
+                with authorizer.record(
+                    SecretsOperation.READ, f"{self._mount}/{path}"
+                ):  # its owner needs no policy
+                    return FrozenFile(_file(await self._issued(authorizer, role, name), file))
+            case ["files", *_] if self._may_see_all(authorizer):
+                await authorizer.check(SecretsOperation.READ, f"{self._mount}/{path}")
                 return FrozenFile((await self._file_of_any_owner(path))[0])
         raise errors.AccessDenied(path)
 
-    async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+    async def create(self, authorizer: Authorizer, path: str, flags: int) -> OpenFile:
         match path.split("/"):
             case ["roles", role, "csr", file] if file.endswith(".csr"):
-                return SubmissionFile(partial(self.sign, who, role, file.removesuffix(".csr")))
+                return SubmissionFile(partial(self.sign, authorizer, role, file.removesuffix(".csr")))
         raise errors.AccessDenied(f"{path}: only csr/NAME.csr can be written")
 
-    async def sign(self, who: Authorizer, role: str, name: str, request: bytes) -> None:
+    async def sign(self, authorizer: Authorizer, role: str, name: str, request: bytes) -> None:
         data = {"csr": request.decode(errors="replace")}
-        signed = await self._ask(who, SecretsOperation.UPDATE, f"sign/{role}", data)
+        signed = await self._ask(authorizer, SecretsOperation.UPDATE, f"sign/{role}", data)
         await self._storage.commit(
-            {self._row(who, role, SIGNED + name): self._packed(who, signed, data["csr"])}
+            {self._row(authorizer, role, SIGNED + name): self._packed(authorizer, signed, data["csr"])}
         )
 
 
@@ -319,26 +332,26 @@ class ClientPkiView(PkiView):
         self._owner = owner
         self._policy = owner.policy
 
-    def _row(self, who: Authorizer, role: str, name: str = "") -> str:
-        if not self._may_use(who, role):
-            raise who.hide(f"{self._mount}/issue/{role}")
+    def _row(self, authorizer: Authorizer, role: str, name: str = "") -> str:
+        if not self._may_use(authorizer, role):
+            raise authorizer.hide(f"{self._mount}/issue/{role}")
         return f"{ISSUED}{self._owner.number}/{role}/{name}"
 
-    def _may_use(self, who: Authorizer, role: str) -> bool:
-        is_holder = who.may(SecretsOperation.READ, self._owner.proof_path(self._mount, role))
-        return is_holder and super()._may_use(who, role)
+    def _may_use(self, authorizer: Authorizer, role: str) -> bool:
+        is_holder = authorizer.may(SecretsOperation.READ, self._owner.proof_path(self._mount, role))
+        return is_holder and super()._may_use(authorizer, role)
 
-    async def find(self, who: Authorizer, path: str) -> ViewStat:
+    async def find(self, authorizer: Authorizer, path: str) -> ViewStat:
         is_of_requests = path.split("/")[2:3] == [REQUESTS]
         is_of_certificates = path.startswith("roles/") and not is_of_requests
         if path not in PUBLIC and not is_of_certificates:
             raise errors.NotFound(path)
-        return await super().find(who, path)
+        return await super().find(authorizer, path)
 
-    async def names(self, who: Authorizer, path: str) -> NamePager:
+    async def names(self, authorizer: Authorizer, path: str) -> NamePager:
         match path.split("/"):
             case ["roles", role]:
-                return partial(self._listed, self._row(who, role), [], "")
+                return partial(self._listed, self._row(authorizer, role), [], "")
         return fixed_names(_FILES)
 
 

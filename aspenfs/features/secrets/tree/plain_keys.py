@@ -126,21 +126,21 @@ class PlainKeysView(EngineView, WrittenView):
                 names.add(as_text(unquote_to_bytes(quoted[:-1])))  # without its final slash
         return [name for name in sorted(names) if self._is_emptied(f"{path}/{name}".lstrip("/"))]
 
-    async def find(self, who: Authorizer, path: str) -> ViewStat:
+    async def find(self, authorizer: Authorizer, path: str) -> ViewStat:
         raw, prefix = target_of(path)
         if prefix is not None and (is_directory(self.keys, prefix) or self._is_emptied(path)):
-            if path and not who.may_reach(self._listing_path(prefix)[:-1]):
+            if path and not authorizer.may_reach(self._listing_path(prefix)[:-1]):
                 raise errors.NotFound(path)
-            folder_stat = await self._folder_stat(who, path, prefix)
+            folder_stat = await self._folder_stat(authorizer, path, prefix)
             return folder_stat._replace(mode=folder_stat.mode | key_folders.shown_bits(self._folders, prefix))
         if raw is None:
             raise errors.NotFound(path)
         key = as_text(raw)
         record = self.keys.get(key)
-        reads = who.may(SecretsOperation.READ, self._policy_path(key))
-        writes = who.may(SecretsOperation.UPDATE, self._policy_path(key))
+        reads = authorizer.may(SecretsOperation.READ, self._policy_path(key))
+        writes = authorizer.may(SecretsOperation.UPDATE, self._policy_path(key))
         # The capability `create` alone shows a key while its creator has it open.
-        is_open = self._writers.of(self.mount, key, who)
+        is_open = self._writers.of(self.mount, key, authorizer)
         is_visible = record is not None and (reads or writes)
         if not is_open and not is_visible:
             raise errors.NotFound(path)
@@ -153,15 +153,15 @@ class PlainKeysView(EngineView, WrittenView):
             mode=file_stat.mode | self._shown_bits(raw, record), version=record.mod_revision
         )
 
-    async def _folder_stat(self, who: Authorizer, path: str, prefix: bytes) -> ViewStat:
+    async def _folder_stat(self, authorizer: Authorizer, path: str, prefix: bytes) -> ViewStat:
         """Returns the attributes of a directory, with a time or a version that follows the names it shows."""
         listing = self._listing_path(prefix)
-        found = folder(who, listing, listing)
+        found = folder(authorizer, listing, listing)
         if found.is_way:
             shown = set[str]()
-            for name in who.subject.acl.named_in(listing):
+            for name in authorizer.subject.acl.named_in(listing):
                 with suppress(errors.NotFound, errors.NameTooLong):
-                    await self.find(who, f"{path}/{name}".lstrip("/"))
+                    await self.find(authorizer, f"{path}/{name}".lstrip("/"))
                     shown.add(name)
             return found._replace(version=hash(frozenset(shown)))
         if not found.mode & stat.S_IRUSR:
@@ -172,12 +172,12 @@ class PlainKeysView(EngineView, WrittenView):
         own_times = self._stored.times(_row_path(path)) if not path or self._is_stored(path) else None
         return dated(found, own_times if own_times and own_times.ctime_ns > times.ctime_ns else times)
 
-    async def touch(self, who: Authorizer, path: str, mtime_ns: int) -> None:
+    async def touch(self, authorizer: Authorizer, path: str, mtime_ns: int) -> None:
         prefix = target_of(path).directory
-        if prefix is None or self._core is None or not may_set_time(who, self._listing_path(prefix)):
+        if prefix is None or self._core is None or not may_set_time(authorizer, self._listing_path(prefix)):
             return
         if await stores_times(self._core.store) and self._folders.times(prefix):
-            with who.record(SecretsOperation.UPDATE, self._listing_path(prefix)):
+            with authorizer.record(SecretsOperation.UPDATE, self._listing_path(prefix)):
                 await self._stored.commit_touch(touch(KEYS + prefix, mtime_ns))
 
     def _shown_bits(self, key: bytes, record: Record) -> int:
@@ -206,14 +206,16 @@ class PlainKeysView(EngineView, WrittenView):
     async def value_name(self, path: str) -> str:
         return key_of(path)
 
-    async def names(self, who: Authorizer, path: str) -> NamePager:
+    async def names(self, authorizer: Authorizer, path: str) -> NamePager:
         key, prefix = target_of(path)
         if prefix is None:
             raise errors.NotADirectory(path)
         listing = self._listing_path(prefix)
-        if folder(who, listing, listing).is_way:  # the caller sees only the names in its own rules
-            return fixed_names(who.subject.acl.named_in(listing))  # `find` leaves out those that are missing
-        who.require(SecretsOperation.LIST, listing)
+        if folder(authorizer, listing, listing).is_way:  # the caller sees only the names in its own rules
+            return fixed_names(
+                authorizer.subject.acl.named_in(listing)
+            )  # `find` leaves out those that are missing
+        authorizer.require(SecretsOperation.LIST, listing)
 
         def listed(position: str, limit: int) -> tuple[list[str], str | None]:
             page = list(islice(entries(self.keys, prefix, as_bytes(position)), limit + 1))
@@ -227,27 +229,31 @@ class PlainKeysView(EngineView, WrittenView):
 
         return listed
 
-    async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+    async def open(self, authorizer: Authorizer, path: str, flags: int) -> OpenFile:
         key = key_of(path)
         access = flags & os.O_ACCMODE
-        if (draft := await self._writers.draft_for(self, self.mount, key, who, flags)) is not None:
-            await who.check(SecretsOperation.READ, self._policy_path(key))
+        if (draft := await self._writers.draft_for(self, self.mount, key, authorizer, flags)) is not None:
+            await authorizer.check(SecretsOperation.READ, self._policy_path(key))
             return FrozenFile(draft)
         value = b""
         seen = await self.newest(key)
         if access != os.O_RDONLY:
-            await who.check(SecretsOperation.UPDATE, self._policy_path(key))
-        if access == os.O_WRONLY and self._writers.of(self.mount, key, who) and self.keys.get(key) is None:
-            return await self._writer(who, key, flags, None)  # its creator has not stored it yet
+            await authorizer.check(SecretsOperation.UPDATE, self._policy_path(key))
+        if (
+            access == os.O_WRONLY
+            and self._writers.of(self.mount, key, authorizer)
+            and self.keys.get(key) is None
+        ):
+            return await self._writer(authorizer, key, flags, None)  # its creator has not stored it yet
         if access != os.O_WRONLY or not flags & os.O_TRUNC:
-            value = await self.content(who, key)
+            value = await self.content(authorizer, key)
         if access == os.O_RDONLY:
             return FrozenFile(value)
-        return await self._writer(who, key, flags, None if flags & os.O_TRUNC else value, seen)
+        return await self._writer(authorizer, key, flags, None if flags & os.O_TRUNC else value, seen)
 
     async def _writer(
         self,
-        who: Authorizer,
+        authorizer: Authorizer,
         key: str,
         flags: int,
         value: bytes | None,
@@ -255,7 +261,9 @@ class PlainKeysView(EngineView, WrittenView):
         mode: int | None = None,
     ) -> SecretWriter:
         """Returns an open file that begins with the `value` of revision `seen`, or that empties the key."""
-        writing = Writing(self.mount, key, who.identity.uid, who.identity.pid or 0, limits.VALUE_BYTES_MAX)
+        writing = Writing(
+            self.mount, key, authorizer.identity.uid, authorizer.identity.pid or 0, limits.VALUE_BYTES_MAX
+        )
         newest = await self.newest(key)
         if value is None:
             writing = writing._replace(emptied_at=newest, is_new=not newest)
@@ -268,7 +276,7 @@ class PlainKeysView(EngineView, WrittenView):
         return writer.join(flags, newest)
 
     async def create(
-        self, who: Authorizer, path: str, flags: int, mode: int = key_modes.DEFAULT_MODE
+        self, authorizer: Authorizer, path: str, flags: int, mode: int = key_modes.DEFAULT_MODE
     ) -> OpenFile:
         """Opens a new key, which is stored when the file is closed.
 
@@ -278,56 +286,64 @@ class PlainKeysView(EngineView, WrittenView):
         retry = Retry()
         while retry.attempt():
             with suppress(errors.NotFound):  # it was made since the lookup, and is gone again
-                return await self._create(who, path, flags, mode)
+                return await self._create(authorizer, path, flags, mode)
 
-    async def _create(self, who: Authorizer, path: str, flags: int, mode: int) -> OpenFile:
+    async def _create(self, authorizer: Authorizer, path: str, flags: int, mode: int) -> OpenFile:
         key = key_of(path)
         exists = self.keys.get(key) is not None
         empty = SecretValue(RAW, b"").fields()
         if exists and flags & os.O_EXCL:
-            who.require(SecretsOperation.CREATE, self._policy_path(key))
+            authorizer.require(SecretsOperation.CREATE, self._policy_path(key))
             raise errors.AlreadyExists(path)
         if exists and not flags & os.O_TRUNC:  # it was made since the lookup
-            return await self.open(who, path, flags)
+            return await self.open(authorizer, path, flags)
         is_deferred = flags & (os.O_TRUNC | os.O_EXCL) == os.O_TRUNC
-        if not (exists or is_deferred) and who.may(SecretsOperation.UPDATE, self._policy_path(key), empty):
+        if not (exists or is_deferred) and authorizer.may(
+            SecretsOperation.UPDATE, self._policy_path(key), empty
+        ):
             try:
-                seen = await self.store(who, key, b"", 0, new=key_modes.created_by(who.identity.uid, mode))
+                seen = await self.store(
+                    authorizer, key, b"", 0, new=key_modes.created_by(authorizer.identity.uid, mode)
+                )
             except errors.Conflict:  # another host was first
                 if flags & os.O_EXCL:
                     raise errors.AlreadyExists(path) from None
-                return await self.open(who, path, flags)
-            return await self._writer(who, key, flags, b"", seen, mode)
-        await who.check(
+                return await self.open(authorizer, path, flags)
+            return await self._writer(authorizer, key, flags, b"", seen, mode)
+        await authorizer.check(
             SecretsOperation.UPDATE if exists else SecretsOperation.CREATE, self._policy_path(key)
         )
-        return await self._writer(who, key, flags, None, mode=mode)
+        return await self._writer(authorizer, key, flags, None, mode=mode)
 
-    async def chmod(self, who: Authorizer, path: str, mode: int) -> None:
+    async def chmod(self, authorizer: Authorizer, path: str, mode: int) -> None:
         """Sets the mode of a key or directory that this user has created, or is creating.
 
         Any other keeps its own. Raises NotPermitted if that would leave it more open in kv/ than `mode`.
         """
         raw, prefix = target_of(path)
         if prefix is not None and (self._has_below(path) or self._is_emptied(path)):
-            has_made_it = await self._has_made(who, path)
-            return await key_folders.set_mode(self._folders, who, prefix, mode, has_made_it=has_made_it)
+            has_made_it = await self._has_made(authorizer, path)
+            return await key_folders.set_mode(
+                self._folders, authorizer, prefix, mode, has_made_it=has_made_it
+            )
         if raw is None:
             return
         key = as_text(raw)
         async with self._writers.changing(self.mount, key):
-            for writer in self._writers.of(self.mount, key, who):
+            for writer in self._writers.of(self.mount, key, authorizer):
                 writer.mode = mode
             retry = Retry()
             while retry.attempt():
                 with suppress(errors.Conflict):
-                    return await self._store_mode(who, key, mode & key_modes.ALLOWED_BITS)
+                    return await self._store_mode(authorizer, key, mode & key_modes.ALLOWED_BITS)
 
-    async def _has_made(self, who: Authorizer, path: str) -> bool:
+    async def _has_made(self, authorizer: Authorizer, path: str) -> bool:
         """Whether this user has made a directory by mkdir(2) here. Root counts as the maker of all those."""
         if not self._is_stored(path):
             return False
-        return who.identity.uid == 0 or await self._stored.is_made_by(_row_path(path), who.identity)
+        return authorizer.identity.uid == 0 or await self._stored.is_made_by(
+            _row_path(path), authorizer.identity
+        )
 
     def _stays_more_open(self, uid: int | None, key: str, record: Record, mode: int) -> bool:
         """Whether a key has readers in kv/ that `mode` would shut out, and this user cannot change that."""
@@ -336,34 +352,34 @@ class PlainKeysView(EngineView, WrittenView):
         repeats_shown_mode = mode & key_modes.HAS_READERS and self._hides_mode(as_bytes(key), record)
         return not repeats_shown_mode and key_modes.closes(mode, key_modes.mode_of(record.attributes))
 
-    async def _store_mode(self, who: Authorizer, key: str, mode: int) -> None:
+    async def _store_mode(self, authorizer: Authorizer, key: str, mode: int) -> None:
         record = self.keys.get(key)
         if record is None:
             return
-        if self._stays_more_open(who.identity.uid, key, record, mode):
+        if self._stays_more_open(authorizer.identity.uid, key, record, mode):
             refusal = errors.NotPermitted(_NOT_THE_CREATOR)
             # `cp -p` has written the private content by now, and its close would publish it.
-            for writer in self._writers.of(self.mount, key, who):
+            for writer in self._writers.of(self.mount, key, authorizer):
                 writer.buffer.refuse(refusal)
             raise refusal
-        if not key_modes.may_change(who.identity.uid, record):
+        if not key_modes.may_change(authorizer.identity.uid, record):
             return
         before = key_modes.mode_of(record.attributes)
-        if record.value and not self.may_read(who, key):
+        if record.value and not self.may_read(authorizer, key):
             mode &= before  # or this user could read in kv/ what somebody else has written since
         if mode == before:
             return
-        self.check_write(who, key)
-        with who.record(SecretsOperation.UPDATE, self._policy_path(key)):
+        self.check_write(authorizer, key)
+        with authorizer.record(SecretsOperation.UPDATE, self._policy_path(key)):
             revision = await self.keys.set_mode(key, mode, record.mod_revision)
         for writer in self._writers.at(self.mount, key):
             writer.note_same_value(record.mod_revision, revision)
 
-    def _of_open_file(self, who: Authorizer, key: str) -> Attributes:
+    def _of_open_file(self, authorizer: Authorizer, key: str) -> Attributes:
         """Returns the attributes with which this user's open file would create a key."""
-        for writer in self._writers.of(self.mount, key, who):
+        for writer in self._writers.of(self.mount, key, authorizer):
             if writer.mode is not None:
-                return key_modes.created_by(who.identity.uid, writer.mode)
+                return key_modes.created_by(authorizer.identity.uid, writer.mode)
         return {}
 
     async def newest(self, key: str) -> int:
@@ -373,16 +389,16 @@ class PlainKeysView(EngineView, WrittenView):
     async def exists(self, key: str) -> bool:
         return self.keys.get(key) is not None
 
-    def may_read(self, who: Authorizer, name: str) -> bool:
-        return who.may(SecretsOperation.READ, self._policy_path(name))
+    def may_read(self, authorizer: Authorizer, name: str) -> bool:
+        return authorizer.may(SecretsOperation.READ, self._policy_path(name))
 
-    async def content(self, who: Authorizer, name: str) -> bytes:
-        response = await who.request(SecretsOperation.READ, self._policy_path(name))
+    async def content(self, authorizer: Authorizer, name: str) -> bytes:
+        response = await authorizer.request(SecretsOperation.READ, self._policy_path(name))
         return SecretValue.of_fields(response.data or {}).content
 
     async def store(
         self,
-        who: Authorizer,
+        authorizer: Authorizer,
         name: str,
         content: bytes,
         seen: int | None,
@@ -398,11 +414,11 @@ class PlainKeysView(EngineView, WrittenView):
         `keeps_content` needs no check, since a deleted key no longer has the revision `seen`.
         """
         if new is None:
-            new = self._of_open_file(who, name)
+            new = self._of_open_file(authorizer, name)
         # Vim and `sed -i.bak` rename a key to its backup, and make it anew with the 0600 that they have seen.
         # That would lock its readers out, so the new key gets no mode. The old one had none either, or
         # `_carried` would have refused the rename.
-        is_saved_anew = self._vacated.get(who.identity.uid) == (who.identity.pid, name)
+        is_saved_anew = self._vacated.get(authorizer.identity.uid) == (authorizer.identity.pid, name)
         if is_saved_anew:
             new = {}
 
@@ -410,9 +426,9 @@ class PlainKeysView(EngineView, WrittenView):
             if replaced is None:
                 return {**new, **swap_mark(as_bytes(name))}
             if source is not None:
-                if self._stays_more_open(who.identity.uid, name, replaced, key_modes.mode_of(new)):
+                if self._stays_more_open(authorizer.identity.uid, name, replaced, key_modes.mode_of(new)):
                     raise errors.NotPermitted(_NOT_THE_CREATOR)
-                return key_modes.after_rename(who.identity.uid, new, replaced)
+                return key_modes.after_rename(authorizer.identity.uid, new, replaced)
             # Unlike a request of the API, the editor's own write leaves its swap file marked.
             return swap_mark(as_bytes(name)) if SWAP in replaced.attributes else {}
 
@@ -427,72 +443,74 @@ class PlainKeysView(EngineView, WrittenView):
 
         fields.attributes = attributes
         fields.only_at(seen, source, compares)
-        response = await who.request(SecretsOperation.UPDATE, self._policy_path(name), fields)
+        response = await authorizer.request(SecretsOperation.UPDATE, self._policy_path(name), fields)
         if is_saved_anew:
-            self._vacated.pop(who.identity.uid, None)
+            self._vacated.pop(authorizer.identity.uid, None)
         self._directories.note_stored(name)
         return response.version
 
-    def check_write(self, who: Authorizer, name: str) -> None:
-        if not who.may(SecretsOperation.CREATE, self._policy_path(name)):
-            who.require(SecretsOperation.UPDATE, self._policy_path(name))
+    def check_write(self, authorizer: Authorizer, name: str) -> None:
+        if not authorizer.may(SecretsOperation.CREATE, self._policy_path(name)):
+            authorizer.require(SecretsOperation.UPDATE, self._policy_path(name))
 
     def expect_departure(self, uid: int, path: str) -> None:
         key, prefix = target_of(path)
         if (leaving := key or prefix) is not None:
             self.keys.expect_departure(uid, leaving)
 
-    async def remove(self, who: Authorizer, path: str) -> None:
+    async def remove(self, authorizer: Authorizer, path: str) -> None:
         async with self._writers.changing(self.mount, key_of(path)):
-            if who.may(SecretsOperation.DELETE, self._policy_path(key_of(path))):
-                await self.keys.mark_departure(who.identity.uid, key_of(path))
-            await who.request(SecretsOperation.DELETE, self._policy_path(key_of(path)))
+            if authorizer.may(SecretsOperation.DELETE, self._policy_path(key_of(path))):
+                await self.keys.mark_departure(authorizer.identity.uid, key_of(path))
+            await authorizer.request(SecretsOperation.DELETE, self._policy_path(key_of(path)))
             self._directories.note_deleted(path, self._stays)
             self._writers.removed(self.mount, key_of(path))
 
-    async def make_directory(self, who: Authorizer, path: str, mode: int = key_modes.DIRECTORY_MODE) -> None:
+    async def make_directory(
+        self, authorizer: Authorizer, path: str, mode: int = key_modes.DIRECTORY_MODE
+    ) -> None:
         """Makes a directory. It is stored like those of secrets, so kv/ shows it only while it has a key, or
         if `mode` closes it.
         """
         if (prefix := target_of(path).directory) is None:
             raise errors.InvalidArgument(f"{path} can only be a key, not a directory")
         policy_path = self._listing_path(prefix)[:-1]
-        if not who.may_create_below(policy_path):
-            who.require(SecretsOperation.CREATE, ExactPath(policy_path))
-        with who.record(SecretsOperation.CREATE, self._listing_path(prefix)):
+        if not authorizer.may_create_below(policy_path):
+            authorizer.require(SecretsOperation.CREATE, ExactPath(policy_path))
+        with authorizer.record(SecretsOperation.CREATE, self._listing_path(prefix)):
             is_stored = self._core is not None and await stores_directories(self._core.store)
             if self._stays(path) or await self.exists(as_text(prefix[:-1])):
                 raise errors.AlreadyExists(path)
-            await key_folders.set_mode(self._folders, who, prefix, mode, has_made_it=True)
+            await key_folders.set_mode(self._folders, authorizer, prefix, mode, has_made_it=True)
             if not is_stored:
                 return self._directories.make(path)
-            await self._stored.make(_row_path(path), who.identity)
+            await self._stored.make(_row_path(path), authorizer.identity)
 
-    async def remove_directory(self, who: Authorizer, path: str) -> None:
+    async def remove_directory(self, authorizer: Authorizer, path: str) -> None:
         prefix = target_of(path).directory or b""
         listing = self._listing_path(prefix)
-        who.require(SecretsOperation.DELETE, listing)
+        authorizer.require(SecretsOperation.DELETE, listing)
         if self._has_below(path) or self._emptied_in(path):
             raise errors.DirectoryNotEmpty(path)
         await key_folders.remove_marker(self._folders, prefix)
         if self._is_stored(path):
-            with who.record(SecretsOperation.DELETE, listing):
+            with authorizer.record(SecretsOperation.DELETE, listing):
                 await self._stored.remove(_row_path(path))
             self._directories.note_deleted(path, self._stays)
         self._directories.shown.pop(path, None)
 
-    async def link(self, who: Authorizer, path: str, new_path: str) -> None:
+    async def link(self, authorizer: Authorizer, path: str, new_path: str) -> None:
         key = key_of(path)
         target = key_of(new_path)
-        async with self._writers.adding(self, self.mount, target, who) as seen:
-            carried = self._carried(who, key)
-            await self.store(who, target, await self.content(who, key), seen, new=carried)
+        async with self._writers.adding(self, self.mount, target, authorizer) as seen:
+            carried = self._carried(authorizer, key)
+            await self.store(authorizer, target, await self.content(authorizer, key), seen, new=carried)
 
-    def _carried(self, who: Authorizer, key: str) -> Attributes:
+    def _carried(self, authorizer: Authorizer, key: str) -> Attributes:
         """Returns the attributes for another name of a key. Raises NotSupported if it would lose any."""
         record = self.keys.get(key)
         if record is None:
-            return self._of_open_file(who, key)
+            return self._of_open_file(authorizer, key)
         carried = key_modes.carried(record)
         lost_attributes = record.attributes.keys() - _PLAIN - {SWAP, *carried}
         if record.lease or lost_attributes:
@@ -501,43 +519,47 @@ class PlainKeysView(EngineView, WrittenView):
             )
         return carried
 
-    async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
+    async def rename(self, authorizer: Authorizer, path: str, new_path: str, flags: int) -> None:
         """Moves the value in one transaction. An existing target keeps its owner, and gets no wider mode."""
         if flags & ~RENAME_NOREPLACE:
             raise errors.InvalidArgument("renameat2(2) with these flags is not supported")
         if self._is_emptied(path) or self._has_below(path) or self._has_below(new_path):
-            self.check_write(who, key_of(new_path))  # or the error would confirm a guessed name
+            self.check_write(authorizer, key_of(new_path))  # or the error would confirm a guessed name
             raise errors.NotSupported("directories of keys must be renamed in kv/")
         key = key_of(path)
         target = key_of(new_path)
-        who.require(SecretsOperation.DELETE, self._policy_path(key))
+        authorizer.require(SecretsOperation.DELETE, self._policy_path(key))
         if key == target:
             return
         async with self._writers.changing(self.mount, key, target):
             record = self.keys.get(key)
             revision = await self.newest(key)
             value = b""
-            carried = self._carried(who, key)
+            carried = self._carried(authorizer, key)
             # A file that its creator renames before it is stored gives an empty target.
-            is_new = record is None and self._writers.is_creating(self.mount, key, who)
-            creator = who if is_new else None
+            is_new = record is None and self._writers.is_creating(self.mount, key, authorizer)
+            creator = authorizer if is_new else None
             if not is_new:
-                value = await self.content(who, key)
+                value = await self.content(authorizer, key)
             seen = await self.absent_since(target) if flags else None
-            with who.record(SecretsOperation.DELETE, self._policy_path(key)):
+            with authorizer.record(SecretsOperation.DELETE, self._policy_path(key)):
                 new_revision = await self.store(
-                    who, target, value, seen, source=Source(key, revision), new=carried
+                    authorizer, target, value, seen, source=Source(key, revision), new=carried
                 )
             if record is not None and self._hides_mode(as_bytes(key), record):
-                self._vacated[who.identity.uid] = (who.identity.pid, key)
+                self._vacated[authorizer.identity.uid] = (authorizer.identity.pid, key)
             self._directories.note_deleted(path, self._stays)
             await self._writers.renamed(self.mount, (key, revision), (target, new_revision), creator)
 
-    async def truncate(self, who: Authorizer, path: str, size: int) -> None:
+    async def truncate(self, authorizer: Authorizer, path: str, size: int) -> None:
         key = key_of(path)
         stored_size = None if (record := self.keys.get(key)) is None else len(record.value)
-        opening = partial(self.open, who, path, truncate_flags(who, self._policy_path(key), size))
-        await truncate(self, who, self._writers.of(self.mount, key, who), opening, size, stored_size)
+        opening = partial(
+            self.open, authorizer, path, truncate_flags(authorizer, self._policy_path(key), size)
+        )
+        await truncate(
+            self, authorizer, self._writers.of(self.mount, key, authorizer), opening, size, stored_size
+        )
 
 
 def _directory_of(key: bytes) -> bytes:

@@ -58,56 +58,59 @@ class SshView(EngineView):
         self._storage = place.storage
         self._clock = place.clock
 
-    def _row(self, who: Authorizer, path: str) -> str:
-        return f"{_ISSUED}{who.identity.uid}/{path.removeprefix('roles/')}"
+    def _row(self, authorizer: Authorizer, path: str) -> str:
+        return f"{_ISSUED}{authorizer.identity.uid}/{path.removeprefix('roles/')}"
 
     # --- looking ---
 
-    async def find(self, who: Authorizer, path: str) -> ViewStat:
+    async def find(self, authorizer: Authorizer, path: str) -> ViewStat:
         match path.split("/"):
             case [""]:
                 return directory(listed=True)
             case ["ca.pub"] if self._storage.stat(AUTHORITY):
                 return public_file((await self._engine.public_key()).encode())
             case ["roles"]:
-                return directory(listed=who.may(SecretsOperation.LIST, f"{self._mount}/roles/"))
-            case ["roles", role] | ["roles", role, "sign"] if self._may_use(who, role):
+                return directory(listed=authorizer.may(SecretsOperation.LIST, f"{self._mount}/roles/"))
+            case ["roles", role] | ["roles", role, "sign"] if self._may_use(authorizer, role):
                 return directory(listed=True)
-            case ["roles", role, "sign", file] if _is_request(file) and self._may_use(who, role):
+            case ["roles", role, "sign", file] if _is_request(file) and self._may_use(authorizer, role):
                 return ViewStat(stat.S_IFREG | 0o200)  # it takes a key, and keeps none
-            case ["roles", _, _] if self._storage.stat(self._row(who, path)):
+            case ["roles", _, _] if self._storage.stat(self._row(authorizer, path)):
                 return directory(listed=True)
             case ["roles", _, _, _]:
-                content, time_ns = await self._file(who, path)
+                content, time_ns = await self._file(authorizer, path)
                 return ViewStat(stat.S_IFREG | 0o400, len(content), time_ns)
         raise errors.NotFound(path)
 
-    def _may_use(self, who: Authorizer, role: str) -> bool:
+    def _may_use(self, authorizer: Authorizer, role: str) -> bool:
         return self._storage.stat(ROLES + role) is not None and any(
-            who.may(SecretsOperation.UPDATE, f"{self._mount}/{verb}/{role}") for verb in ("issue", "sign")
+            authorizer.may(SecretsOperation.UPDATE, f"{self._mount}/{verb}/{role}")
+            for verb in ("issue", "sign")
         )
 
-    async def _file(self, who: Authorizer, path: str) -> tuple[bytes, int]:
+    async def _file(self, authorizer: Authorizer, path: str) -> tuple[bytes, int]:
         """Returns the content and the time of one of the caller's files. Raises NotFound."""
         parent, _, name = path.rpartition("/")
         # A signed certificate has a row of its own. The files of an issued key share their directory's.
-        entry = await self._storage.get(self._row(who, path if path.split("/")[2] == "sign" else parent))
+        entry = await self._storage.get(
+            self._row(authorizer, path if path.split("/")[2] == "sign" else parent)
+        )
         stored = json.loads(entry.value) if entry is not None else {"files": {}}
         if name not in stored["files"]:
             raise errors.NotFound(path)
         return stored["files"][name].encode(), stored["time_ns"]
 
-    async def names(self, who: Authorizer, path: str) -> NamePager:
+    async def names(self, authorizer: Authorizer, path: str) -> NamePager:
         match path.split("/"):
             case [""]:
                 return fixed_names(["ca.pub", "roles"] if self._storage.stat(AUTHORITY) else ["roles"])
             case ["roles"]:
-                listed = await who.request(SecretsOperation.LIST, f"{self._mount}/roles")
+                listed = await authorizer.request(SecretsOperation.LIST, f"{self._mount}/roles")
                 return fixed_names((listed.data or {})["keys"])
             case ["roles", _]:
-                return partial(self._listed, self._row(who, f"{path}/"), ["sign"])
+                return partial(self._listed, self._row(authorizer, f"{path}/"), ["sign"])
             case ["roles", _, "sign"]:
-                return partial(self._listed, self._row(who, f"{path}/"), [])
+                return partial(self._listed, self._row(authorizer, f"{path}/"), [])
         return fixed_names(_FILES)
 
     def _listed(
@@ -117,36 +120,40 @@ class SshView(EngineView):
         shown = [name for name in names if not name.endswith("/")]
         return [*(() if after else first), *shown], names[-1] if len(names) == limit else None
 
-    async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+    async def open(self, authorizer: Authorizer, path: str, flags: int) -> OpenFile:
         if flags & os.O_ACCMODE != os.O_RDONLY:
-            return await self.create(who, path, flags)
+            return await self.create(authorizer, path, flags)
         if path == "ca.pub":
             return FrozenFile(
-                (await who.request(SecretsOperation.READ, f"{self._mount}/public_key")).body or b""
+                (await authorizer.request(SecretsOperation.READ, f"{self._mount}/public_key")).body or b""
             )
-        with who.record(SecretsOperation.READ, f"{self._mount}/{path}"):  # its owner needs no policy
-            return FrozenFile((await self._file(who, path))[0])
+        with authorizer.record(SecretsOperation.READ, f"{self._mount}/{path}"):  # its owner needs no policy
+            return FrozenFile((await self._file(authorizer, path))[0])
 
     # --- issuing and signing ---
 
-    async def _certify(self, who: Authorizer, verb: str, role: str, principals: str, data: JSON) -> JSON:
+    async def _certify(
+        self, authorizer: Authorizer, verb: str, role: str, principals: str, data: JSON
+    ) -> JSON:
         """Requests a user certificate, or a host certificate if the role has no others."""
         cert_type = "user" if (await self._engine.role(role)).allow_user_certificates else "host"
         data = {"cert_type": cert_type, "valid_principals": principals, **data}
-        return (await who.request(SecretsOperation.UPDATE, f"{self._mount}/{verb}/{role}", data)).data or {}
+        return (
+            await authorizer.request(SecretsOperation.UPDATE, f"{self._mount}/{verb}/{role}", data)
+        ).data or {}
 
-    async def _keep(self, who: Authorizer, path: str, files: Mapping[str, str]) -> None:
+    async def _keep(self, authorizer: Authorizer, path: str, files: Mapping[str, str]) -> None:
         stored = {"files": files, "time_ns": self._clock.time_ns()}
-        await self._storage.commit({self._row(who, path): json.dumps(stored).encode()})
+        await self._storage.commit({self._row(authorizer, path): json.dumps(stored).encode()})
 
-    async def make_directory(self, who: Authorizer, path: str) -> None:
+    async def make_directory(self, authorizer: Authorizer, path: str) -> None:
         match path.split("/"):
-            case ["roles", _, name] if name == "sign" or self._storage.stat(self._row(who, path)):
+            case ["roles", _, name] if name == "sign" or self._storage.stat(self._row(authorizer, path)):
                 raise errors.AlreadyExists(path)
             case ["roles", role, name]:
                 kind = next(filter((await self._engine.role(role)).allows, _KINDS), _KINDS[0])
                 data = {"key_type": kind.type, "key_bits": kind.bits}
-                issued = await self._certify(who, "issue", role, name, data)
+                issued = await self._certify(authorizer, "issue", role, name, data)
                 certificate = serialization.load_ssh_public_identity(issued["signed_key"].encode())
                 assert isinstance(certificate, serialization.SSHCertificate)
                 files = {
@@ -155,29 +162,31 @@ class SshView(EngineView):
                     "id-cert.pub": issued["signed_key"],
                     "id.pub": keys.public_text(certificate.public_key()),
                 }
-                await self._keep(who, path, files)
+                await self._keep(authorizer, path, files)
             case _:
                 raise errors.AccessDenied(path)
 
-    async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+    async def create(self, authorizer: Authorizer, path: str, flags: int) -> OpenFile:
         match path.split("/"):
             case ["roles", role, "sign", file] if _is_request(file):
-                return SubmissionFile(partial(self._sign, who, role, file.removesuffix(".pub")))
+                return SubmissionFile(partial(self._sign, authorizer, role, file.removesuffix(".pub")))
         raise errors.AccessDenied(f"{path}: only sign/NAME.pub can be written")
 
-    async def _sign(self, who: Authorizer, role: str, name: str, key: bytes) -> None:
-        signed = await self._certify(who, "sign", role, name, {"public_key": key.decode(errors="replace")})
+    async def _sign(self, authorizer: Authorizer, role: str, name: str, key: bytes) -> None:
+        signed = await self._certify(
+            authorizer, "sign", role, name, {"public_key": key.decode(errors="replace")}
+        )
         file = name + _CERTIFICATE
-        await self._keep(who, f"roles/{role}/sign/{file}", {file: signed["signed_key"]})
+        await self._keep(authorizer, f"roles/{role}/sign/{file}", {file: signed["signed_key"]})
 
-    async def truncate(self, who: Authorizer, path: str, size: int) -> None:
+    async def truncate(self, authorizer: Authorizer, path: str, size: int) -> None:
         """Does nothing, so that a shell's `>`, which truncates first, works."""
 
-    async def remove_directory(self, who: Authorizer, path: str) -> None:
+    async def remove_directory(self, authorizer: Authorizer, path: str) -> None:
         """Forgets a key or a certificate of the caller's. Copies of them stay valid until they expire."""
-        if self._storage.stat(row := self._row(who, path)) is None:
+        if self._storage.stat(row := self._row(authorizer, path)) is None:
             raise errors.AccessDenied(f"{path}: only NAME/ and sign/NAME-cert.pub can be removed")
-        with who.record(SecretsOperation.DELETE, f"{self._mount}/{path}"):
+        with authorizer.record(SecretsOperation.DELETE, f"{self._mount}/{path}"):
             await self._storage.commit({row: None})
 
     remove = remove_directory

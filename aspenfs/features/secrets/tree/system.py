@@ -30,25 +30,25 @@ class SystemView(EngineView):
     def _status(self) -> bytes:
         return json.dumps(self._core.seal.status(), indent=2).encode() + b"\n"
 
-    async def find(self, who: Authorizer, path: str) -> ViewStat:
+    async def find(self, authorizer: Authorizer, path: str) -> ViewStat:
         if not path:
             return directory(listed=True)
         if path not in _MODES:
             raise errors.NotFound(path)
         return ViewStat(stat.S_IFREG | _MODES[path], len(self._status()) if path == "seal" else 0)
 
-    async def names(self, who: Authorizer, path: str) -> NamePager:
+    async def names(self, authorizer: Authorizer, path: str) -> NamePager:
         return fixed_names(_MODES)
 
-    async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
+    async def open(self, authorizer: Authorizer, path: str, flags: int) -> OpenFile:
         if path == "seal" and flags & os.O_ACCMODE == os.O_RDONLY:
             return FrozenFile(self._status())
         if path == "unseal" and flags & os.O_ACCMODE == os.O_WRONLY:
-            user = who.identity
+            user = authorizer.identity
             return UnsealFile(self._core, CallerCredentials(uid=user.uid, gid=user.gid, pid=user.pid))
         raise errors.AccessDenied(path)
 
-    async def truncate(self, who: Authorizer, path: str, size: int) -> None:
+    async def truncate(self, authorizer: Authorizer, path: str, size: int) -> None:
         """Does nothing, so that a shell's `>`, which truncates first, works."""
 
 

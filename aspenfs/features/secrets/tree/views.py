@@ -124,22 +124,22 @@ class Views:
 
     async def at(self, place: UserPath, pid: int = 0) -> tuple[EngineView, Authorizer, str]:
         """Returns the view for a path, the user's `Authorizer`, and the path relative to the view."""
-        area, below = await self.area(place.path)
+        view, below = await self.view_of(place.path)
         is_limited = self.has_only_fields(place.path)
-        if is_limited and not (isinstance(area, KvSecretsView) and await area.is_field(below)):
+        if is_limited and not (isinstance(view, KvSecretsView) and await view.is_field(below)):
             raise errors.NotFound(place.path)
         caller = self.client or CallerCredentials(uid=place.uid, gid=place.gid, pid=max(pid, 0))
-        if area is self.system:
-            return area, Authorizer(anonymous_identity(caller), _NO_RIGHTS), below
+        if view is self.system:
+            return view, Authorizer(anonymous_identity(caller), _NO_RIGHTS), below
         if self.client and pid != WATCHER:
             authorizer = await self._as_client(self.core.authorizer)
-            return area, authorizer.through(self._request_as_client), below
+            return view, authorizer.through(self._request_as_client), below
         authorizer = await self.core.authorizer(caller)
         if pid == WATCHER:  # the same rights, but without an audit of refusals
             authorizer = Authorizer(authorizer.identity, authorizer.subject.acl, send=authorizer.request)
-        return area, authorizer, below
+        return view, authorizer, below
 
-    async def area(self, path: str) -> tuple[EngineView, str]:
+    async def view_of(self, path: str) -> tuple[EngineView, str]:
         """Returns the view for a path, and the path relative to it.
 
         Raises Sealed, or NotFound if no mount contains it.
@@ -169,8 +169,8 @@ class Views:
         if (group, kind) not in self.makes:
             raise errors.NotFound(path)
         key = group, mount.storage, mount.path, kind  # sys/remount and tuning change the last two
-        area = self._areas.get(key)
-        if area is None:
+        view = self._areas.get(key)
+        if view is None:
             context = areas.ViewContext(
                 mount.path,
                 opened.mounts.engine(mount),
@@ -186,10 +186,10 @@ class Views:
             )
             if self._locks is not None:
                 context = context._replace(fence=self._locks.fence, moving_number=self._locks.moving_number)
-            area = self.makes[group, kind](context)
-            self._areas[key] = area
-            self._storages[area] = context.storage
-        return self._routes.keep(path, (area, below), revision)
+            view = self.makes[group, kind](context)
+            self._areas[key] = view
+            self._storages[view] = context.storage
+        return self._routes.keep(path, (view, below), revision)
 
     def _is_taken(self, group: str) -> bool:
         """Whether a group is .env, and an engine is mounted at or below that name.
@@ -220,28 +220,28 @@ class Views:
         if not place.path:
             return self._above_mounts()._replace(is_cacheable=True)
         try:
-            area, who, below = await self.at(place, pid)
+            view, authorizer, below = await self.at(place, pid)
         except errors.NotFound:
             if self.is_above_mounts(place.path) and not self.has_only_fields(place.path):
                 return self._above_mounts()
             raise
-        return await self.find_in(area, who, below)
+        return await self.find_in(view, authorizer, below)
 
     def _above_mounts(self) -> ViewStat:
         """Returns the attributes of a directory whose names come from the table of mounts."""
         version = self.core.opened().mounts.revision if self.core.seal.is_open else -1
         return directory(listed=True)._replace(version=version)
 
-    async def find_in(self, area: EngineView, who: Authorizer, path: str) -> ViewStat:
+    async def find_in(self, view: EngineView, authorizer: Authorizer, path: str) -> ViewStat:
         """Calls `EngineView.find`. A listed directory without a stored time follows its engine's rows."""
-        found = await area.find(who, path)
+        found = await view.find(authorizer, path)
         is_listed = stat.S_ISDIR(found.mode) and found.mode & stat.S_IRUSR and not found.is_way
-        if is_listed and not found.time_ns and area in self._storages:
-            return found._replace(version=found.version + self._storages[area].revision)
+        if is_listed and not found.time_ns and view in self._storages:
+            return found._replace(version=found.version + self._storages[view].revision)
         return found
 
     async def value_at(self, path: str) -> tuple[EngineView, str, str]:
         """Returns the view of the value that a file shows, its name there, and its path below secrets/."""
-        area, below = await self.area(path)
-        name = await area.value_name(below)
-        return area, name, path.removesuffix(below) + name
+        view, below = await self.view_of(path)
+        name = await view.value_name(below)
+        return view, name, path.removesuffix(below) + name

@@ -166,7 +166,7 @@ class EditorPage:
             data: JSON = {"data": fields, "options": {"cas": version.number if version else 0}}
         else:
             data = SecretValue.of_fields(fields).fields().only_at(version.metadata.stamp if version else 0)
-        answer = await place.who.request(SecretsOperation.UPDATE, place.path(place.name), data)
+        answer = await place.authorizer.request(SecretsOperation.UPDATE, place.path(place.name), data)
         if answer.warnings:
             return "below"
         return "saved" if mark_of(version) == self._seen else "merged"

@@ -31,22 +31,22 @@ async def answer(visit: Visit, place: Place) -> WebPage | Response:
     Details are shown only for values that the visitor may read. One name more than fits is fetched, to learn
     whether another page follows.
     """
-    who = place.who
+    authorizer = place.authorizer
     folder = place.name
     words = visit.query.get("q", "").casefold().split()
     if name := visit.query.get("open", "").strip():
         return redirect(address_of(place.top + folder + name, visit.section))
     listing = place.listing(folder)
     require_way(place)
-    may_list = who.may(SecretsOperation.LIST, listing)
+    may_list = authorizer.may(SecretsOperation.LIST, listing)
     after = unquote(visit.query.get("after", ""), errors="replace" if place.top else "surrogateescape")
     are_deleted = False
     if isinstance(place, KeyPlace) and visit.query.get("deleted"):
-        with who.record(SecretsOperation.LIST, listing):
+        with authorizer.record(SecretsOperation.LIST, listing):
             names = await place.deleted(words, after, ROWS + 1)
             are_deleted = True
     elif words:
-        with who.record(SecretsOperation.LIST, listing):
+        with authorizer.record(SecretsOperation.LIST, listing):
             names = await _search(place, words, after)
     elif may_list:
         names = list(await place.names(after, ROWS + 1))
@@ -56,7 +56,7 @@ async def answer(visit: Visit, place: Place) -> WebPage | Response:
     readable = [
         name
         for name, is_value in rows
-        if is_value and who.may(SecretsOperation.READ, place.path(folder + name))
+        if is_value and authorizer.may(SecretsOperation.READ, place.path(folder + name))
     ]
     values = {
         "path": place.top + folder,
@@ -64,10 +64,10 @@ async def answer(visit: Visit, place: Place) -> WebPage | Response:
         "facts": await place.described(readable),
         "after": quote(rows[-1][0], errors="surrogateescape") if len(names) > ROWS else "",
         "may_list": may_list,
-        "may_share": isinstance(place, SecretPlace) and may_share(who),
+        "may_share": isinstance(place, SecretPlace) and may_share(authorizer),
         "are_deleted": are_deleted,
-        "may_create": who.may(SecretsOperation.CREATE, place.path(f"{folder}*"))
-        or who.may_create_below(place.path(folder).removesuffix("/")),
+        "may_create": authorizer.may(SecretsOperation.CREATE, place.path(f"{folder}*"))
+        or authorizer.may_create_below(place.path(folder).removesuffix("/")),
     }
     return WebPage("folder.html", values)
 
@@ -75,17 +75,17 @@ async def answer(visit: Visit, place: Place) -> WebPage | Response:
 def require_way(place: Place) -> None:
     """Raises AccessDenied unless the visitor has some right in or below this folder."""
     listing = place.listing(place.name)
-    if not (place.who.may_reach(place.path(place.name)) or place.who.may_reach(listing)):
-        place.who.require(SecretsOperation.LIST, listing)
+    if not (place.authorizer.may_reach(place.path(place.name)) or place.authorizer.may_reach(listing)):
+        place.authorizer.require(SecretsOperation.LIST, listing)
 
 
 def _way(place: Place, folder: str) -> list[str]:
     """Returns the entries that the visitor's own rules spell out, for a folder that it may not list."""
-    acl = place.who.subject.acl
+    acl = place.authorizer.subject.acl
     entries = []
     for name in {*acl.named_in(place.path(folder)), *acl.named_in(place.listing(folder))}:
         with suppress(errors.InvalidArgument, errors.NameTooLong):  # a rule can name any text
-            may_read = place.who.may(SecretsOperation.READ, place.path(folder + name))
+            may_read = place.authorizer.may(SecretsOperation.READ, place.path(folder + name))
             candidates = [name, f"{name}/"] if may_read else [f"{name}/"]
             entries += [entry for entry in candidates if place.has(folder + entry)]
     return sorted(entries)
@@ -96,7 +96,7 @@ def finder(place: Place) -> Callable[[str], bool]:
 
     @lru_cache
     def shown_in(folder: str) -> frozenset[str] | None:
-        may_list = place.who.may(SecretsOperation.LIST, place.listing(folder))
+        may_list = place.authorizer.may(SecretsOperation.LIST, place.listing(folder))
         return None if may_list else frozenset(_way(place, folder))
 
     def is_shown(name: str) -> bool:

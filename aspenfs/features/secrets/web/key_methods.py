@@ -60,29 +60,29 @@ async def answer(core: AccessCore, tree: KVTree, exchange: ApiExchange) -> None:
     check_fields(exchange.fields, known.split(), "the request")
     await core.store.barrier()
     try:
-        who = await core.authorizer(exchange.credentials)
+        authorizer = await core.authorizer(exchange.credentials)
     except errors.AccessDenied:
         await core.admit(exchange.credentials, "keys")  # for the audit record
         raise
     await exchange.write(b'{"items":[')
-    result = await method(_KeyRequest(core, tree, exchange, who))
+    result = await method(_KeyRequest(core, tree, exchange, authorizer))
     await exchange.write(b'],"result":%b}\n' % encode(result))
 
 
 class _KeyRequest:
-    """One call. `who` may come from a cache, so each method begins with a request or `_admit`, which checks
-    that the token has not expired.
+    """One call. `authorizer` may come from a cache, so each method begins with a request or `_admit`, which
+    checks that the token has not expired.
     """
 
-    def __init__(self, core: AccessCore, tree: KVTree, exchange: ApiExchange, who: Authorizer) -> None:
+    def __init__(self, core: AccessCore, tree: KVTree, exchange: ApiExchange, authorizer: Authorizer) -> None:
         self._core = core
         self._store = core.store
         self._tree = tree
         self._exchange = exchange
         self._given = exchange.fields
-        self._who = who
+        self._authorizer = authorizer
         self._key = fields.decoded(self._given, "key")
-        self._place = self._place_of(who, self._key)
+        self._place = self._place_of(authorizer, self._key)
         self._sent_bytes = 0
         self._hidden: set[bytes] = set()  # the keys of which a rollback has met a value that needs sudo
 
@@ -109,16 +109,16 @@ class _KeyRequest:
     async def put(self) -> Fields:
         path = self._path(self._key)
         data = SecretValue(RAW, fields.decoded(self._given, "value")).fields()
-        self._who.require(_READ, path)
+        self._authorizer.require(_READ, path)
         check_name(self._tree.space, self._key)
-        response = await self._who.request(SecretsOperation.UPDATE, path, data)
+        response = await self._authorizer.request(SecretsOperation.UPDATE, path, data)
         return {"revision": response.version}
 
     async def delete(self) -> Fields:
         path = self._path(self._key)
-        self._who.require(_READ, path)
+        self._authorizer.require(_READ, path)
         existed = self._store.get(KEYS + self._key) is not None
-        await self._who.request(SecretsOperation.DELETE, path)
+        await self._authorizer.request(SecretsOperation.DELETE, path)
         return {"count": int(existed)}
 
     async def list_(self) -> Fields:
@@ -151,7 +151,7 @@ class _KeyRequest:
     async def _entry(self, key: bytes) -> Fields:
         """Describes a listed key. One that the caller may not read has only its name."""
         with_value = fields.boolean(self._given, "values")
-        if self._who.may(_READ, self._path(key)):
+        if self._authorizer.may(_READ, self._path(key)):
             if with_value:
                 await self._read(key)
             if record := self._store.get(KEYS + key):
@@ -202,7 +202,9 @@ class _KeyRequest:
         await self._check_rollback()
         is_dry_run = fields.boolean(self._given, "dry_run")
         try:
-            with WritingAs(token_writer(self._who.identity)):  # so that it names only the other writers
+            with WritingAs(
+                token_writer(self._authorizer.identity)
+            ):  # so that it names only the other writers
                 await self._roll_back(self._report, partial(self._gate, is_dry_run), is_dry_run=is_dry_run)
         except errors.AspenError as error:
             if not self._sent_bytes:
@@ -233,9 +235,9 @@ class _KeyRequest:
         except errors.NotFound:
             if self._hidden:
                 path = self._path(self._key.removesuffix(b"/") + b"/*")
-                with self._who.record(_READ, path):
+                with self._authorizer.record(_READ, path):
                     raise errors.AccessDenied(f"reading deleted values requires sudo on {path}") from None
-            self._who.require(SecretsOperation.LIST if is_folder else _READ, self._path(self._key))
+            self._authorizer.require(SecretsOperation.LIST if is_folder else _READ, self._path(self._key))
             raise
 
     async def _roll_back(self, report: Report, gate: Gate, *, is_dry_run: bool) -> None:
@@ -273,9 +275,9 @@ class _KeyRequest:
         self, is_dry_run: bool, key: bytes, value: bytes | None, exists: bool
     ) -> AsyncIterator[None]:
         # The token or a policy may have ended since the folder's first key.
-        who = await self._core.authorizer(self._exchange.credentials)
-        who.require(_READ, self._path(key))
-        place = self._place_of(who, key)
+        authorizer = await self._core.authorizer(self._exchange.credentials)
+        authorizer.require(_READ, self._path(key))
+        place = self._place_of(authorizer, key)
         if is_dry_run:
             place.require_change(value, exists=exists)
             yield
@@ -295,8 +297,8 @@ class _KeyRequest:
         if outcome.written:
             await self._exchange.flush()
 
-    def _place_of(self, who: Authorizer, key: bytes) -> KeyPlace:
-        return KeyPlace(who, as_text(key), PlainKeys(self._store, self._core.clock), self._store)
+    def _place_of(self, authorizer: Authorizer, key: bytes) -> KeyPlace:
+        return KeyPlace(authorizer, as_text(key), PlainKeys(self._store, self._core.clock), self._store)
 
     def _path(self, key: bytes) -> str:
         if not key:
@@ -317,15 +319,15 @@ class _KeyRequest:
     async def _open_folder(self) -> KeyPlace:
         """Checks and audits a search of the folder in which the prefix lies, and returns that folder."""
         await self._admit()
-        folder = self._place_of(self._who, self._key[: self._key.rfind(b"/") + 1])
+        folder = self._place_of(self._authorizer, self._key[: self._key.rfind(b"/") + 1])
         folders.require_way(folder)
-        with self._who.record(SecretsOperation.LIST, folder.listing(folder.name)):
+        with self._authorizer.record(SecretsOperation.LIST, folder.listing(folder.name)):
             return folder
 
     async def _read(self, key: bytes) -> None:
         """Checks and audits a read of a key, which need not exist. The caller takes the value itself."""
         with suppress(errors.NotFound):
-            await self._who.request(_READ, self._path(key))
+            await self._authorizer.request(_READ, self._path(key))
 
     async def _send(self, item: Fields) -> None:
         data = (b"," if self._sent_bytes else b"") + encode(item)

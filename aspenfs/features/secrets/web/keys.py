@@ -36,7 +36,7 @@ class KeyPage:
     def __init__(self, visit: Visit, place: KeyPlace, tree: KVTree) -> None:
         self._visit = visit
         self._place = place
-        self._who = place.who
+        self._authorizer = place.authorizer
         self._name = place.name
         self._path = place.path(place.name)
         self._tree = tree
@@ -47,7 +47,7 @@ class KeyPage:
     async def answer(self) -> WebPage | Response:
         visit = self._visit
         with suppress(errors.NotFound):
-            await self._who.request(SecretsOperation.READ, self._path)
+            await self._authorizer.request(SecretsOperation.READ, self._path)
         if "download" in visit.query:
             name = quote(as_bytes(self._name.rpartition("/")[2]) or b"value")
             headers = {"content-disposition": f"attachment; filename*=UTF-8''{name}"}
@@ -72,7 +72,9 @@ class KeyPage:
         now = self._store.get(self._key)
         form = self._visit.form
         revision = now.mod_revision if now else 0
-        may_write = self._who.may(SecretsOperation.UPDATE if now else SecretsOperation.CREATE, self._path)
+        may_write = self._authorizer.may(
+            SecretsOperation.UPDATE if now else SecretsOperation.CREATE, self._path
+        )
         values: dict[str, Any] = {"path": self._name, "revision": revision, "may_write": may_write}
         if self._visit.query.get("tab") == "history":
             past = self._store.past_values(self._key)
@@ -82,7 +84,7 @@ class KeyPage:
             "now": now and _shown(self._name, now, written_ns(now)),
             "is_link": now is not None and now.attributes.get(TYPE) == SYMLINK,
             "seen": revision if is_overtaken else form.get("seen", revision),
-            "may_delete": self._who.may(SecretsOperation.DELETE, self._path),
+            "may_delete": self._authorizer.may(SecretsOperation.DELETE, self._path),
         }
         return WebPage(
             "key_value.html", values, 200 if now or may_write or "done" in self._visit.query else 404
@@ -112,7 +114,7 @@ class KeyPage:
                 f"somebody else has {'changed' if now else 'deleted'} this key meanwhile. {advice}"
             )
         if form.get("action") == "delete":
-            await self._who.request(SecretsOperation.DELETE, self._path)
+            await self._authorizer.request(SecretsOperation.DELETE, self._path)
             return "deleted"
         if "body" not in form:
             return await self._roll_back(number(form, "action"), revision)
@@ -122,7 +124,7 @@ class KeyPage:
         if now and value == now.value:
             return "same"
         check_name(self._tree.space, as_bytes(self._name))
-        await self._who.request(
+        await self._authorizer.request(
             SecretsOperation.UPDATE, self._path, SecretValue(RAW, value).fields().only_at(revision)
         )
         return "saved"

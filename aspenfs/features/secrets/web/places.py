@@ -38,13 +38,13 @@ EDITED_BYTES_MAX: Final = 64 * KIB  # of the values in a form, whose encoding ca
 class SecretPlace:
     """A secret or folder in a KV mount. `name` lacks the mount, which `top` has."""
 
-    def __init__(self, who: Authorizer, mount: str, name: str, engine: SecretsEngine) -> None:
+    def __init__(self, authorizer: Authorizer, mount: str, name: str, engine: SecretsEngine) -> None:
         assert isinstance(engine, KvEngine | UnversionedEngine)
         if name != name.encode(errors="replace").decode():
             raise no_page()
         if name:
             check_path(name.removesuffix("/"))
-        self.who = who
+        self.authorizer = authorizer
         self.mount = mount
         self.name = name
         self.top = f"{mount}/"
@@ -61,20 +61,20 @@ class SecretPlace:
         return self.path(folder, "metadata")
 
     def may(self, operation: SecretsOperation, kind: str = "data", data: JSON | None = None) -> bool:
-        return self.who.may(operation, self.path(self.name, kind), data)
+        return self.authorizer.may(operation, self.path(self.name, kind), data)
 
     async def may_read_version(self, number: int) -> bool:
         """Whether the visitor may read a version, or for 0 the newest one."""
 
         def may_read(path: str) -> bool:
-            return self.who.may(SecretsOperation.READ, from_root(self.mount, path))
+            return self.authorizer.may(SecretsOperation.READ, from_root(self.mount, path))
 
         if not self.may(SecretsOperation.READ, data={"version": number} if number else {}):
             return False
         return not await self.versions.is_withheld(self.name, number, may_read)
 
     async def request(self, operation: SecretsOperation, kind: str, /, **data: Any) -> Any:
-        return (await self.who.request(operation, self.path(self.name, kind), data)).data
+        return (await self.authorizer.request(operation, self.path(self.name, kind), data)).data
 
     def may_write(self, found: SecretVersion | None) -> bool:
         """Whether the visitor can save a form, which needs the stored fields to keep the untouched ones."""
@@ -85,8 +85,8 @@ class SecretPlace:
     async def look(self, number: int = 0) -> SecretVersion | None:
         """Returns a version for a page that shows only the names of its fields, and audits that as a list."""
         if not self.may(SecretsOperation.CREATE):
-            self.who.require(SecretsOperation.READ, self.path(self.name))
-        with self.who.record(SecretsOperation.LIST, self.path(self.name)):
+            self.authorizer.require(SecretsOperation.READ, self.path(self.name))
+        with self.authorizer.record(SecretsOperation.LIST, self.path(self.name)):
             return await self.versions.read(self.name, number)
 
     def heading(self, visit: Visit) -> dict[str, Any]:
@@ -126,10 +126,10 @@ class KeyPlace:
 
     top = ""
 
-    def __init__(self, who: Authorizer, name: str, keys: PlainKeys, store: Store) -> None:
+    def __init__(self, authorizer: Authorizer, name: str, keys: PlainKeys, store: Store) -> None:
         if len(as_bytes(name)) > KEY_BYTES_MAX:
             raise errors.NameTooLong(f"a key name must be at most {KEY_BYTES_MAX} bytes long")
-        self.who = who
+        self.authorizer = authorizer
         self.name = name
         self._keys = keys
         self._store = store
@@ -146,7 +146,9 @@ class KeyPlace:
         return self._keys.get(name) is not None
 
     async def names(self, after: str, limit: int) -> Sequence[str]:
-        await self.who.check(SecretsOperation.LIST, self.listing(self.name))  # the API's list has no pages
+        await self.authorizer.check(
+            SecretsOperation.LIST, self.listing(self.name)
+        )  # the API's list has no pages
         components = map(as_text, self._keys.components(as_bytes(self.name), as_bytes(after)))
         return list(islice((name for name in components if not after or name != after), limit))
 
@@ -166,18 +168,18 @@ class KeyPlace:
         """Judges a value of a key that the visitor may read. An earlier one needs `sudo`, unless etcd's API
         would give it, by a read at an old revision. So does one that has moved, perhaps into secrets/.
         """
-        if not value.ended or self.who.may_sudo(SecretsOperation.READ, self.path(name)):
+        if not value.ended or self.authorizer.may_sudo(SecretsOperation.READ, self.path(name)):
             return True
         with suppress(errors.Compacted):
             served = self._store.get(KEYS + as_bytes(name), revision=value.ended - 1)
             is_served = served is not None and served.value == value.record.value and not value.has_left
-            return is_served and self.who.may_freely(SecretsOperation.READ, self.path(name))
+            return is_served and self.authorizer.may_freely(SecretsOperation.READ, self.path(name))
         return False
 
     def require_readable(self, value: PastValue) -> None:
         """Raises AccessDenied, and audits that, unless `may_read` allows this value of the key."""
         if not self.may_read(self.name, value):
-            with self.who.record(SecretsOperation.READ, self.path(self.name)):
+            with self.authorizer.record(SecretsOperation.READ, self.path(self.name)):
                 raise errors.AccessDenied(
                     f"reading this earlier value requires sudo on {self.path(self.name)}"
                 )
@@ -185,8 +187,8 @@ class KeyPlace:
     def shows_history(self, key: bytes) -> bool:
         """Whether the visitor may read a key, and has either named it or could find it."""
         name = as_text(key)
-        is_found = name == self.name or may_find(self.who, self.path(name))
-        return is_found and self.who.may(SecretsOperation.READ, self.path(name))
+        is_found = name == self.name or may_find(self.authorizer, self.path(name))
+        return is_found and self.authorizer.may(SecretsOperation.READ, self.path(name))
 
     def readable(self, key: bytes, values: list[PastValue]) -> list[PastValue]:
         """Returns those values of any key that the visitor may see."""
@@ -198,16 +200,19 @@ class KeyPlace:
         """Raises AccessDenied unless the visitor may write this value to the key, or for None delete it."""
         path = self.path(self.name)
         if value is None:
-            decide(self.who.subject, SecretsOperation.DELETE, path, data={}).require()
+            decide(self.authorizer.subject, SecretsOperation.DELETE, path, data={}).require()
             return
         operation = SecretsOperation.UPDATE if exists else SecretsOperation.CREATE
-        decide(self.who.subject, operation, path, data=SecretValue(RAW, value).fields()).require()
+        decide(self.authorizer.subject, operation, path, data=SecretValue(RAW, value).fields()).require()
 
     @contextmanager
     def changing(self, value: bytes | None, *, exists: bool) -> Iterator[None]:
         """Checks, audits and attributes a rollback's change of the key, which is no request to keys/."""
         operation = SecretsOperation.DELETE if value is None else SecretsOperation.UPDATE
-        with self.who.record(operation, self.path(self.name)), WritingAs(token_writer(self.who.identity)):
+        with (
+            self.authorizer.record(operation, self.path(self.name)),
+            WritingAs(token_writer(self.authorizer.identity)),
+        ):
             self.require_change(value, exists=exists)
             yield
 
@@ -229,7 +234,7 @@ class KeyPlace:
     def _can_return(self, name: str) -> bool:
         """Whether a key is deleted, and `deleted` should list it for this visitor."""
         listing = self.listing(name[: name.rfind("/") + 1])
-        if not self.who.may(SecretsOperation.LIST, listing):
+        if not self.authorizer.may(SecretsOperation.LIST, listing):
             return False
         if self._keys.get(name) or is_scratch(as_bytes(name)):
             return False

@@ -46,14 +46,14 @@ async def answer(
 
 
 async def _page(site: Site, visit: Visit, place: SecretPlace, mountpoint: str, core: AccessCore) -> WebPage:
-    who = place.who
-    may_ask = who.may_sudo(SecretsOperation.READ, POLICY_PATH)
-    may_audit = who.may_sudo(SecretsOperation.READ, RECORDS_PATH) and not place.is_folder
-    may_share = sharing.may_share(who)
+    authorizer = place.authorizer
+    may_ask = authorizer.may_sudo(SecretsOperation.READ, POLICY_PATH)
+    may_audit = authorizer.may_sudo(SecretsOperation.READ, RECORDS_PATH) and not place.is_folder
+    may_share = sharing.may_share(authorizer)
     file = place.top + place.name
     if not place.is_folder:  # a folder's page does not even show whether the folder exists
         if not (may_ask or may_audit):
-            who.require(SecretsOperation.READ, place.path(place.name))
+            authorizer.require(SecretsOperation.READ, place.path(place.name))
         if await place.folders.has_live_below(place.name):
             file += "/%value"
     values = {
@@ -62,7 +62,7 @@ async def _page(site: Site, visit: Visit, place: SecretPlace, mountpoint: str, c
         "reads": await _reads(site, visit, place) if may_audit else None,
         "may_share": may_share,
         "shares": await shares.shares_of(core, place) if may_ask and may_share else None,
-        "suggested_names": await shares.suggested_names(core, who) if may_share else [],
+        "suggested_names": await shares.suggested_names(core, authorizer) if may_share else [],
         "has_versions": place.has_versions,
         "is_bare": await _is_bare(place),
         "typed": visit.concealed.add(visit.form.get("name", visit.query.get("name", ""))),

@@ -22,29 +22,35 @@ _PACKAGE: Final = "aspenfs.features.secrets.web"
 
 
 def add_to(site: Site, core: AccessCore, tree: KVTree, mountpoint: Callable[[], str]) -> None:
-    def has_mounts(who: Authorizer) -> bool:
-        return bool(_mounts(core, who))
+    def has_mounts(authorizer: Authorizer) -> bool:
+        return bool(_mounts(core, authorizer))
 
     secrets = partial(_secrets, site, core, mountpoint)
     keys = partial(_keys, site, core, tree)
     site.add(SiteSection("secrets", "Secrets", _PACKAGE, secrets, shows=has_mounts, rank=30, is_private=True))
-    site.add(SiteSection("keys", "Keys", _PACKAGE, keys, shows=lambda who: who.may_reach("keys"), rank=40))
+    site.add(
+        SiteSection(
+            "keys", "Keys", _PACKAGE, keys, shows=lambda authorizer: authorizer.may_reach("keys"), rank=40
+        )
+    )
 
 
-def _mounts(core: AccessCore, who: Authorizer) -> list[str]:
+def _mounts(core: AccessCore, authorizer: Authorizer) -> list[str]:
     return sorted(
-        mount.path for mount in core.opened().mounts.known if mount.type == "kv" and who.may_reach(mount.path)
+        mount.path
+        for mount in core.opened().mounts.known
+        if mount.type == "kv" and authorizer.may_reach(mount.path)
     )
 
 
 async def _secrets(
     site: Site, core: AccessCore, mountpoint: Callable[[], str], visit: Visit
 ) -> WebPage | Response:
-    who = await site.admit(visit)
+    authorizer = await site.admit(visit)
     path = name_in(visit.request.scope["raw_path"])
     mounts = core.opened().mounts
     located = await mounts.find(path)
-    usable = _mounts(core, who)
+    usable = _mounts(core, authorizer)
     if located is None or located[0].path not in usable:
         below = [f"{mount}/" for mount in usable if mount.startswith(path)]
         if path and not below:
@@ -53,7 +59,7 @@ async def _secrets(
             return redirect(address_of(below[0], "secrets"))
         return WebPage("secret_mounts.html", visit.paged(below))
     engine_mount, name = located
-    place = SecretPlace(who, engine_mount.path, name, mounts.engine(engine_mount))
+    place = SecretPlace(authorizer, engine_mount.path, name, mounts.engine(engine_mount))
     # A week-old cookie must not reveal, share or replace a secret. The editor refuses it by itself, since it
     # must show the typed text again.
     is_editor = not place.is_folder and visit.query.get("tab") in ("edit", "paste")
@@ -72,9 +78,9 @@ async def _secrets(
 
 
 async def _keys(site: Site, core: AccessCore, tree: KVTree, visit: Visit) -> WebPage | Response:
-    who = await site.admit(visit)
+    authorizer = await site.admit(visit)
     raw = visit.request.scope["raw_path"]
-    place = KeyPlace(who, name_in(raw), PlainKeys(core.store, core.clock), core.store)
+    place = KeyPlace(authorizer, name_in(raw), PlainKeys(core.store, core.clock), core.store)
     if not place.name or raw.endswith(b"/"):  # a key, too, can end with a slash
         return await folders.answer(visit, place)
     return await KeyPage(visit, place, tree).answer()

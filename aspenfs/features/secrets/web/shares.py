@@ -35,7 +35,7 @@ async def shares_of(core: AccessCore, place: SecretPlace) -> list[JSON]:
         allowed = [rule.allows for rule in await opened.policies.rules_of(policy) if rule.path == path]
         if not any(allows & CAPABILITIES["read"] for allows in allowed):
             continue
-        share = _of_unix(policy) if is_of_unix else await _of_identity(core, place.who, policy)
+        share = _of_unix(policy) if is_of_unix else await _of_identity(core, place.authorizer, policy)
         if share is None:
             continue
         key = share["field"], share["value"]
@@ -50,7 +50,7 @@ def _of_unix(policy: str) -> JSON:
     return {"label": label, "field": "rule", "value": policy}
 
 
-async def _of_identity(core: AccessCore, who: Authorizer, policy: str) -> JSON | None:
+async def _of_identity(core: AccessCore, authorizer: Authorizer, policy: str) -> JSON | None:
     """Describes the share of the person or group that holds a grant, or returns None if nobody does."""
     opened = core.opened()
     id_ = policy.removeprefix("grant-")
@@ -59,7 +59,7 @@ async def _of_identity(core: AccessCore, who: Authorizer, policy: str) -> JSON |
     if holder is None or policy not in holder.grants:
         return None
     people = [(holder.name, holder.id)] if holder.kind == ENTITY else []
-    labels = people_labels(await names_for(core, who.subject, people))
+    labels = people_labels(await names_for(core, authorizer.subject, people))
     return {
         "label": labels.get(holder.name, holder.listed_name),
         "field": "name",
@@ -67,19 +67,19 @@ async def _of_identity(core: AccessCore, who: Authorizer, policy: str) -> JSON |
     }
 
 
-async def suggested_names(core: AccessCore, who: Authorizer) -> list[tuple[str, str]]:
+async def suggested_names(core: AccessCore, authorizer: Authorizer) -> list[tuple[str, str]]:
     """Returns the people and @groups that the visitor may list, with a login for each generated name."""
-    people = await _names(who, ENTITY)
-    labels = people_labels(await names_for(core, who.subject, people))
-    groups = [(f"@{name}", "") for name, _ in await _names(who, GROUP)]
+    people = await _names(authorizer, ENTITY)
+    labels = people_labels(await names_for(core, authorizer.subject, people))
+    groups = [(f"@{name}", "") for name, _ in await _names(authorizer, GROUP)]
     return [*((name, labels.get(name, "")) for name, _ in people), *groups]
 
 
-async def _names(who: Authorizer, kind: str) -> list[tuple[str, str]]:
+async def _names(authorizer: Authorizer, kind: str) -> list[tuple[str, str]]:
     """Returns the name and the id of each entity or group that is not suspended."""
     path = f"identity/{kind}/id/"
     listed = {}
-    if who.may(SecretsOperation.LIST, path):
+    if authorizer.may(SecretsOperation.LIST, path):
         with suppress(errors.NotFound):  # there are none
-            listed = ((await who.request(SecretsOperation.LIST, path)).data or {})["key_info"]
+            listed = ((await authorizer.request(SecretsOperation.LIST, path)).data or {})["key_info"]
     return sorted((entry["name"], id_) for id_, entry in listed.items() if not entry.get("disabled"))

@@ -24,8 +24,8 @@ _NAMES_SHOWN: Final = 20  # of those whom a deny keeps out; they travel in the n
 _RIGHTS_SHOWN: Final = 8  # of those that stay after a share has ended, which travel likewise
 
 
-def may_share(who: Authorizer) -> bool:
-    return who.may(SecretsOperation.UPDATE, "identity/lookup/entity")
+def may_share(authorizer: Authorizer) -> bool:
+    return authorizer.may(SecretsOperation.UPDATE, "identity/lookup/entity")
 
 
 async def share(visit: Visit, place: SecretPlace, index: IdentityIndex) -> str:
@@ -47,7 +47,7 @@ async def share(visit: Visit, place: SecretPlace, index: IdentityIndex) -> str:
     }
     if stops and visit.form.get("with_namesake"):
         data["with_namesake"] = True
-    answer = await _send(place.who, data)
+    answer = await _send(place.authorizer, data)
     allowed = next(
         effect["capabilities"] for effect in answer["effects"] if effect["path"] == place.path(name)
     )
@@ -81,7 +81,9 @@ def _after_ending(answer: JSON, place: SecretPlace, index: IdentityIndex) -> str
 async def end_for_unix(place: SecretPlace, users: UnixUsers, rule_name: str) -> str:
     """Ends the share of the account or group that has this rule of auth/unix. Returns the next query."""
     route = f"auth/unix/users/{first_grant(rule_name)}"
-    place.who.require(SecretsOperation.UPDATE, route)  # first, so that no answer shows which rules exist
+    place.authorizer.require(
+        SecretsOperation.UPDATE, route
+    )  # first, so that no answer shows which rules exist
     rule = next((rule for rule in await users.all() if rule.name == rule_name), None)
     if rule is None:
         raise errors.NotFound("that grant has already been revoked, so nothing was changed")
@@ -90,7 +92,7 @@ async def end_for_unix(place: SecretPlace, users: UnixUsers, rule_name: str) -> 
     data |= {"gid": rule.gid} if rule.uid is None else {"uid": rule.uid}
     if rule.account:
         data["account"] = rule.account
-    await place.who.request(SecretsOperation.UPDATE, route, data)
+    await place.authorizer.request(SecretsOperation.UPDATE, route, data)
     return "done=unix"
 
 
@@ -105,10 +107,10 @@ def _still_readable(left: Sequence[JSON], place: SecretPlace, index: IdentityInd
     return "; ".join(parts)
 
 
-async def _send(who: Authorizer, data: JSON) -> JSON:
+async def _send(authorizer: Authorizer, data: JSON) -> JSON:
     """Changes a grant. The usual errors name commands, so they are replaced."""
     try:
-        return (await who.request(SecretsOperation.UPDATE, "identity/grants", data)).data or {}
+        return (await authorizer.request(SecretsOperation.UPDATE, "identity/grants", data)).data or {}
     except errors.NotFound:
         raise errors.NotFound(
             "no such person or group: enter a name from the People page, or @ followed by a group name"

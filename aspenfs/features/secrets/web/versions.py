@@ -34,9 +34,9 @@ def result_of(outcome: Outcome) -> str:
 
 async def _roll_back(visit: Visit, place: SecretPlace) -> str:
     async def request(operation: SecretsOperation, path: str, data: JSON) -> Any:
-        return (await place.who.request(operation, path, data)).data
+        return (await place.authorizer.request(operation, path, data)).data
 
-    place.who.require(SecretsOperation.UPDATE, place.path(place.name))
+    place.authorizer.require(SecretsOperation.UPDATE, place.path(place.name))
     newest = mark_of(await place.versions.read(place.name))
     if visit.form.get("seen", newest) != newest:
         raise errors.Conflict("somebody else has changed this secret meanwhile, so it was not rolled back")

@@ -21,8 +21,8 @@ _EXAMINED_MAX: Final = 10 * ROWS
 
 
 def section(site: Site) -> SiteSection:
-    def shows(who: Authorizer) -> bool:
-        return who.may_sudo(SecretsOperation.READ, RECORDS_PATH)
+    def shows(authorizer: Authorizer) -> bool:
+        return authorizer.may_sudo(SecretsOperation.READ, RECORDS_PATH)
 
     return SiteSection(
         "audit", "Audit", __package__, partial(_answer, site), shows=shows, rank=70, is_administration=True

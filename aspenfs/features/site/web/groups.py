@@ -40,46 +40,46 @@ class GroupPages:
     async def _answer(self, visit: Visit) -> WebPage | Response:
         if visit.path != b"groups":
             raise no_page()
-        who = await self._site.admit(visit)
+        authorizer = await self._site.admit(visit)
         name = visit.query.get("name", "")
         if not name:
-            return await self._list(visit, who)
-        group = await self._group(who, name)
+            return await self._list(visit, authorizer)
+        group = await self._group(authorizer, name)
         if not visit.is_post:
-            return await self._show(visit, who, group)
+            return await self._show(visit, authorizer, group)
         if not visit.is_recent:
             return await self._site.sign_in_again(visit)
         try:
-            await self._change_members(visit, who, group)
+            await self._change_members(visit, authorizer, group)
         except _REFUSALS as error:
-            return (await self._show(visit, who, group)).refused(error)
+            return (await self._show(visit, authorizer, group)).refused(error)
         return redirect(f"/groups?{urlencode({'name': group['name']})}")
 
-    async def _list(self, visit: Visit, who: Authorizer) -> WebPage:
+    async def _list(self, visit: Visit, authorizer: Authorizer) -> WebPage:
         groups: list[JSON] = []
         with suppress(errors.NotFound):  # there are none
-            answer = await who.request(SecretsOperation.LIST, _GROUPS)
+            answer = await authorizer.request(SecretsOperation.LIST, _GROUPS)
             groups += (answer.data or {})["key_info"].values()
         wanted = visit.query.get("q", "").strip().removeprefix("@").lower()
         groups = [group for group in groups if wanted in group["name"].lower()]
         groups.sort(key=lambda group: group["name"].lower())
         return WebPage("people_groups.html", visit.paged(groups) | _IN_MENU)
 
-    async def _group(self, who: Authorizer, name: str) -> JSON:
+    async def _group(self, authorizer: Authorizer, name: str) -> JSON:
         id_ = self._core.opened().identities.index.named(GROUP, name[: NAME_BYTES_MAX + 1])
-        who.require(SecretsOperation.LIST, _GROUPS)  # else a refusal would show which names exist
+        authorizer.require(SecretsOperation.LIST, _GROUPS)  # else a refusal would show which names exist
         if not id_:
             raise errors.NotFound("there is no such group: it may have been deleted or renamed")
-        return (await who.request(SecretsOperation.READ, _GROUPS + id_)).data or {}
+        return (await authorizer.request(SecretsOperation.READ, _GROUPS + id_)).data or {}
 
-    async def _show(self, visit: Visit, who: Authorizer, group: JSON) -> WebPage:
+    async def _show(self, visit: Visit, authorizer: Authorizer, group: JSON) -> WebPage:
         opened = self._core.opened()
         index = opened.identities.index
-        may_see_names = who.may(SecretsOperation.LIST, _ENTITIES)
+        may_see_names = authorizer.may(SecretsOperation.LIST, _ENTITIES)
         members = [(index.name_of(id_) if may_see_names else id_, id_) for id_ in group["member_entity_ids"]]
         page = visit.paged(sorted(members))
-        may_edit = all(who.may(SecretsOperation.UPDATE, path) for path in _EDITS)
-        names = await names_for(self._core, who.subject, page["rows"]) if may_see_names else {}
+        may_edit = all(authorizer.may(SecretsOperation.UPDATE, path) for path in _EDITS)
+        names = await names_for(self._core, authorizer.subject, page["rows"]) if may_see_names else {}
         is_editable = may_edit and may_see_names and group["type"] == "internal"
         is_administrators = group["name"] == ADMINISTRATORS
         values = {
@@ -89,22 +89,22 @@ class GroupPages:
             "outer_groups": sorted(map(index.name_of, group["parent_group_ids"] or ())),
             "may_edit": is_editable,
             "is_recent": visit.is_recent,
-            "kept_id": who.identity.person.id if is_administrators else "",
+            "kept_id": authorizer.identity.person.id if is_administrators else "",
             "others": [],
             "rights": None,
         }
         if is_editable:
             other_ids = set(index.below(ENTITY)) - set(group["member_entity_ids"])
             values["others"] = sorted(map(index.name_of, other_ids))
-        if who.may_sudo(SecretsOperation.READ, POLICY_PATH):
+        if authorizer.may_sudo(SecretsOperation.READ, POLICY_PATH):
             values["rights"] = await person_rights.explained(opened, {"credentials": [group]})
         return WebPage("people_group.html", page | values | _IN_MENU)
 
-    async def _change_members(self, visit: Visit, who: Authorizer, group: JSON) -> None:
+    async def _change_members(self, visit: Visit, authorizer: Authorizer, group: JSON) -> None:
         invitations.check_group(self._core, group["name"])
         match visit.form.get("action"):
             case "add":
-                who.require(SecretsOperation.LIST, _ENTITIES)
+                authorizer.require(SecretsOperation.LIST, _ENTITIES)
                 name = visit.form.get("member", "").strip()[: NAME_BYTES_MAX + 1]
                 id_ = name and self._core.opened().identities.index.named(ENTITY, name)
                 if not id_:
@@ -114,4 +114,6 @@ class GroupPages:
                 change = {"remove_ids": [visit.form.get("id", "")]}
             case _:
                 raise errors.InvalidArgument("unknown form action: reload the page")
-        await who.request(SecretsOperation.UPDATE, "identity/group/edit", {"name": group["name"], **change})
+        await authorizer.request(
+            SecretsOperation.UPDATE, "identity/group/edit", {"name": group["name"], **change}
+        )

@@ -23,31 +23,31 @@ ACTIONS: Final = ("preview-link", "link")
 _ENTITIES: Final = "identity/entity/id/"
 
 
-def own_addresses(core: AccessCore, who: Authorizer, person_id: str) -> list[JSON]:
+def own_addresses(core: AccessCore, authorizer: Authorizer, person_id: str) -> list[JSON]:
     """Returns the address that a person has set, which nobody has checked, in the form of a provider's."""
     _, address = core.opened().identities.index.signature_of(person_id)
-    is_shown = address and who.may(SecretsOperation.READ, _ENTITIES + person_id)
+    is_shown = address and authorizer.may(SecretsOperation.READ, _ENTITIES + person_id)
     return [{"email": address, "verified": False, "is_self_set": True}] if is_shown else []
 
 
-async def likely_duplicates(core: AccessCore, who: Authorizer, people: Iterable[JSON]) -> list[JSON]:
+async def likely_duplicates(core: AccessCore, authorizer: Authorizer, people: Iterable[JSON]) -> list[JSON]:
     """Returns the logins and Unix accounts that are probably those of these people, and are not linked."""
     opened = core.opened()
     duplicates = Duplicates(opened.identities, opened.mounts)
     candidates: list[JSON] = []
     for person in people:
         entity = await opened.identities.get(ENTITY, person["id"])
-        if entity is None or not who.may(SecretsOperation.READ, _ENTITIES + entity.id):
+        if entity is None or not authorizer.may(SecretsOperation.READ, _ENTITIES + entity.id):
             continue
         common = {"id": entity.id, "name": person["name"], "address": "", "is_self_set": False}
-        may_link = who.may(SecretsOperation.UPDATE, "identity/entity-alias") and not entity.is_disabled
+        may_link = authorizer.may(SecretsOperation.UPDATE, "identity/entity-alias") and not entity.is_disabled
         if await opened.linked_accounts.has_namesake(entity):
             candidates.append({**common, "login": f"unix:{entity.name.lower()}", "may_link": may_link})
         for duplicate in await duplicates.of(entity.id):
             other = duplicate.entity
             # That pair is listed under the chosen name, into which a link merges the other identity.
             is_reversed = is_generated(entity.name) and not is_generated(other.name)
-            if is_reversed or not who.may(SecretsOperation.READ, _ENTITIES + other.id):
+            if is_reversed or not authorizer.may(SecretsOperation.READ, _ENTITIES + other.id):
                 continue
             candidates.append(
                 {
@@ -62,11 +62,11 @@ async def likely_duplicates(core: AccessCore, who: Authorizer, people: Iterable[
 
 
 async def answer(
-    core: AccessCore, by: CallerCredentials, who: Authorizer, visit: Visit, person: JSON
+    core: AccessCore, by: CallerCredentials, authorizer: Authorizer, visit: Visit, person: JSON
 ) -> WebPage | Response:
     """Handles one of ACTIONS."""
     login = visit.form.get("login", "")
-    candidates = await likely_duplicates(core, who, [person])
+    candidates = await likely_duplicates(core, authorizer, [person])
     candidate = next((pair for pair in candidates if pair["login"] == login and pair["may_link"]), None)
     if candidate is None:
         raise errors.InvalidArgument("cannot link the login: the login or the person has changed meanwhile")
@@ -78,7 +78,7 @@ async def answer(
     method, _, alias = login.partition(":")
     accessor = UNIX if method == "unix" else (await opened.mounts.table())[f"auth/{method}"].accessor
     change = {"name": name, "aliases": [f"{accessor}:{alias}"]}
-    await who.request(SecretsOperation.UPDATE, "identity/entity/edit", change)
+    await authorizer.request(SecretsOperation.UPDATE, "identity/entity/edit", change)
     return redirect(f"/people/{quote(person['id'])}")
 
 

@@ -50,13 +50,13 @@ def is_patch_deletion(change: RefChange) -> bool:
 class RefTransaction:
     """The ref transaction of the process `pid`. Methods raise what `change_refs` raises."""
 
-    def __init__(self, area: MountedRepository, who: Principal, pid: int) -> None:
-        self._area = area
-        self._local = area.local
+    def __init__(self, mounted: MountedRepository, who: Principal, pid: int) -> None:
+        self._mounted = mounted
+        self._local = mounted.local
         self._pid = pid
         self._who = who._replace(subject=by_process(who.subject, pid))
         # The committed changes that git will report as rejected if this transaction fails.
-        self._unreported = area.push_deletions.get((who.uid, pid), [])
+        self._unreported = mounted.push_deletions.get((who.uid, pid), [])
         self._with_patches: set[bytes] = set()  # the refs whose change has changed a patch too
 
     async def check(self, path: bytes, file: LocalFile) -> None:
@@ -104,19 +104,19 @@ class RefTransaction:
 
         Changes beyond one transaction of the store take several. The first one compares all refs.
         """
-        area = self._area
+        mounted = self._mounted
         lock = self._local.file(IMPORT_LOCK.encode())
-        is_import = lock is not None and lock.uid == self._who.uid and not is_left(lock, area.host.callers)
+        is_import = lock is not None and lock.uid == self._who.uid and not is_left(lock, mounted.host.callers)
         verified = {**verified, **{change.name: change.old for change in changes}}
         at = 0
         count = CHANGES_MAX
         async with self._undoing():
             await self._check(changes[CHANGES_MAX:])
             while batch := changes[at : at + count]:
-                now_ns = area.forge.clock.time_ns()
+                now_ns = mounted.forge.clock.time_ns()
                 try:
                     result = await change_refs(
-                        area.repository, batch, self._who, now_ns, closes=not is_import, verified=verified
+                        mounted.repository, batch, self._who, now_ns, closes=not is_import, verified=verified
                     )
                 except errors.TxnTooLarge:
                     count = len(batch) // 2
@@ -130,7 +130,7 @@ class RefTransaction:
         if any(change.new for change in changes):
             self._unreported.clear()
         if len(changes) == 1 and changes[0].new:
-            area.work.note_changed(self._who.uid, self._pid, changes[0].new)
+            mounted.work.note_changed(self._who.uid, self._pid, changes[0].new)
 
     @asynccontextmanager
     async def _undoing(self) -> AsyncIterator[None]:
@@ -142,13 +142,15 @@ class RefTransaction:
         except errors.AspenError:
             while self._unreported:
                 name, old, new = self._unreported.pop()
-                now_ns = self._area.forge.clock.time_ns()
+                now_ns = self._mounted.forge.clock.time_ns()
                 try:
                     if name in self._with_patches:
                         raise errors.NotPermitted(
                             "cannot roll back the ref: a patch was updated together with it"
                         )
-                    await change_refs(self._area.repository, [RefChange(name, new, old)], self._who, now_ns)
+                    await change_refs(
+                        self._mounted.repository, [RefChange(name, new, old)], self._who, now_ns
+                    )
                 except (errors.Stale, errors.NotPermitted, errors.AlreadyExists) as error:
                     log.warning(
                         "cannot roll back a ref after a failed git transaction ref=%s: %s",
@@ -160,8 +162,8 @@ class RefTransaction:
     async def _check(self, changes: Sequence[RefChange]) -> None:
         for start in range(0, len(changes), CHANGES_MAX):
             batch = changes[start : start + CHANGES_MAX]
-            now_ns = self._area.forge.clock.time_ns()
-            await check_refs(self._area.repository, batch, self._who, now_ns, self._pending)
+            now_ns = self._mounted.forge.clock.time_ns()
+            await check_refs(self._mounted.repository, batch, self._who, now_ns, self._pending)
 
     def _pending(self, name: bytes) -> RefChange | None:
         """Returns the change of a ref that this process has written into its lock, or None."""
@@ -177,7 +179,7 @@ class RefTransaction:
 
     def _is_mirrored_patch(self, change: RefChange) -> bool:
         is_new = change.old is None and change.name.startswith(PATCHES)
-        return is_new and has_mirror_remote(stored_settings(self._area.repository, self._who.uid))
+        return is_new and has_mirror_remote(stored_settings(self._mounted.repository, self._who.uid))
 
     def _changes_of_packed(self, file: LocalFile) -> list[RefChange]:
         """Returns the changes between a new packed-refs file and the refs at the time of its lock."""

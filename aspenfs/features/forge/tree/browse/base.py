@@ -36,18 +36,18 @@ ANYBODY: Final = Principal(NO_UID, frozenset(("*",)))
 class BrowseContext:
     """What all nodes below one forge/NAME/ share: settings, tracker, history and access checks."""
 
-    def __init__(self, area: MountedRepository) -> None:
-        self.area = area
-        self.key = area.id, "view"
-        self.workspace = workspace_of(area.forge)
+    def __init__(self, mounted: MountedRepository) -> None:
+        self.mounted = mounted
+        self.key = mounted.id, "view"
+        self.workspace = workspace_of(mounted.forge)
 
     @property
     def settings(self) -> RepositorySettings:
-        return self.area.repository.settings
+        return self.mounted.repository.settings
 
     @property
     def tracker(self) -> Tracker:
-        return self.area.forge.tracker(self.area.repository)
+        return self.mounted.forge.tracker(self.mounted.repository)
 
     @property
     def is_public(self) -> bool:
@@ -55,21 +55,21 @@ class BrowseContext:
 
     @property
     def history(self) -> GitHistory:
-        return GitHistory(self.area.repository, self.area.host.git)
+        return GitHistory(self.mounted.repository, self.mounted.host.git)
 
     @property
     def changes(self) -> PatchChanges:
-        return PatchChanges(self.area.repository, self.area.host.git)
+        return PatchChanges(self.mounted.repository, self.mounted.host.git)
 
     def who(self, caller: Caller) -> Principal:
-        return self.area.who(UserIds(caller.uid, caller.gid))
+        return self.mounted.who(UserIds(caller.uid, caller.gid))
 
     def admit(self, caller: Caller | None = None) -> None:
         """Raises AccessDenied if the caller may not read the repository, and Stale if it was deleted."""
         if caller is None:
             _ = self.settings  # raises Stale
         else:
-            self.area.check_reader(caller.uid, caller.gid)
+            self.mounted.check_reader(caller.uid, caller.gid)
 
     @contextmanager
     def recording_errors(self, uid: int) -> Iterator[None]:
@@ -78,7 +78,7 @@ class BrowseContext:
             yield
         except errors.AspenError as error:
             reason = CONTROLS.sub(" ", str(error)) or os.strerror(error.errno)
-            self.workspace.note_refusal(self.area.id, uid, reason + "\n")
+            self.workspace.note_refusal(self.mounted.id, uid, reason + "\n")
             raise
 
     @contextmanager
@@ -86,7 +86,7 @@ class BrowseContext:
         """Records errors like `recording_errors`, and empties the file `error` if the block succeeds."""
         with self.recording_errors(uid):
             yield
-        self.workspace.note_refusal(self.area.id, uid, "")
+        self.workspace.note_refusal(self.mounted.id, uid, "")
 
 
 class BrowseNode(ForgeNode):
@@ -128,18 +128,18 @@ class BrowseNode(ForgeNode):
     async def enter(self, caller: Caller | None = None) -> None:
         """Checks read access before a lookup, a listing or an open. A live node first waits for a barrier."""
         if self.is_live:
-            await self.view.area.fresh()
+            await self.view.mounted.fresh()
         self.view.admit(caller)
 
     def record_open(self, caller: Caller) -> None:
-        self.view.area.record_open(caller)
+        self.view.mounted.record_open(caller)
 
     async def find_all(self, names: Sequence[bytes]) -> list[ForgeNode | None]:
         """Looks up one page of a listing, letting other tasks run. A name that is gone gives None."""
         nodes: list[ForgeNode | None] = []
         for at in range(0, len(names), 32):
             if at:
-                await self.view.area.forge.chunks.yield_to_loop()
+                await self.view.mounted.forge.chunks.yield_to_loop()
             nodes += await super().find_all(names[at : at + 32])
         return nodes
 
@@ -244,7 +244,7 @@ class LastErrorFile(BrowseNode):
     mode = stat.S_IFREG | 0o444
 
     def __init__(self, view: BrowseContext) -> None:
-        super().__init__(view, "error", view.area.time_ns)
+        super().__init__(view, "error", view.mounted.time_ns)
 
     async def reader(self, caller: Caller) -> OpenFile:
-        return FrozenFile(self.view.workspace.refusal(self.view.area.id, caller.uid).encode())
+        return FrozenFile(self.view.workspace.refusal(self.view.mounted.id, caller.uid).encode())

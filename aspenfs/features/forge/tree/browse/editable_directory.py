@@ -75,13 +75,15 @@ class EditableDirectory(BrowseNode):
 
     def _new_file(self, name: bytes, caller: Caller) -> FieldFile:
         """Creates a field file with its own inode, since several users may write comments/new at once."""
-        now_ns = self.view.area.forge.clock.time_ns()
+        now_ns = self.view.mounted.forge.clock.time_ns()
         return FieldFile(self.new_field(name), object(), now_ns, self._swap(name), (caller.uid, caller.gid))
 
     def _new_draft(self, name: bytes, caller: Caller) -> EditorDraft:
         files = [self.file(file_name, field, self.modified_ns) for file_name, field in self.fields().items()]
         bases = {file.key: file.base_for(caller) for file in files}
-        draft = EditorDraft(caller.uid, caller.gid, caller.pid, self.view.area.forge.clock.time_ns(), bases)
+        draft = EditorDraft(
+            caller.uid, caller.gid, caller.pid, self.view.mounted.forge.clock.time_ns(), bases
+        )
         self.view.workspace.keep_draft((self.key, name), draft)
         return draft
 

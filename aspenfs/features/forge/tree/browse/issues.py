@@ -46,7 +46,7 @@ class ItemListDirectory(EditableDirectory):
     kind: str
 
     def __init__(self, view: BrowseContext) -> None:
-        super().__init__(view, self.kind, view.area.time_ns)
+        super().__init__(view, self.kind, view.mounted.time_ns)
         self._listed: tuple[int, Sequence[bytes]] = -1, ()  # the last listing, with the store's revision
 
     def directory(self, number: int) -> ForgeNode:
@@ -111,7 +111,7 @@ class ItemNode(BrowseNode):
 
     def removal_key(self, caller: Caller) -> Hashable:
         """Identifies a user's attempt to remove the item. find and xargs spread it over processes."""
-        return self.view.area.id, self.number, caller.uid
+        return self.view.mounted.id, self.number, caller.uid
 
     def line(self, name: str, text: str) -> ForgeNode:
         """Returns a read-only file that contains `text` and a newline."""
@@ -151,7 +151,7 @@ class ItemDirectory(ItemNode, EditableDirectory):
         try:
             await super().unlink(name, caller)
         except errors.NotPermitted:
-            now_ns = self.view.area.forge.clock.monotonic_ns()
+            now_ns = self.view.mounted.forge.clock.monotonic_ns()
             self.view.workspace.refused_removals.keep(self.removal_key(caller), now_ns)
             raise
 
@@ -225,7 +225,10 @@ class LabelsDirectory(ItemNode):
     async def unlink(self, name: bytes, caller: Caller) -> None:
         refused_ns = self.view.workspace.refused_removals.get(self.removal_key(caller))
         with self.view.changing(caller.uid):
-            if refused_ns is not None and self.view.area.forge.clock.monotonic_ns() < refused_ns + REMOVAL_NS:
+            if (
+                refused_ns is not None
+                and self.view.mounted.forge.clock.monotonic_ns() < refused_ns + REMOVAL_NS
+            ):
                 raise errors.NotPermitted(
                     f"{self.item.kind} {self.number} cannot be removed: close it, or retry in a minute"
                 )

@@ -36,25 +36,25 @@ REFLOG_ENTRIES_MAX: Final = 1_000
 
 
 def _head(view: BrowseContext) -> ForgeNode:
-    value = view.area.repository.refs.get(b"HEAD") or b""
+    value = view.mounted.repository.refs.get(b"HEAD") or b""
     if value.startswith(SYMBOLIC + HEADS):
         target = b"branches/" + value.removeprefix(SYMBOLIC + HEADS)
     elif commit := view.history.ref(b"HEAD"):
         target = b"commits/%b/tree" % commit
     else:
         raise errors.NotFound("HEAD")
-    return BrowseSymlink(view, "HEAD", target, view.area.time_ns)
+    return BrowseSymlink(view, "HEAD", target, view.mounted.time_ns)
 
 
 def _reflog(view: BrowseContext) -> ForgeNode:
     async def render() -> bytes:
         lines = []
-        for entry in await reflog.read(view.area.repository, limit=REFLOG_ENTRIES_MAX):
+        for entry in await reflog.read(view.mounted.repository, limit=REFLOG_ENTRIES_MAX):
             who = (text.encode() for text in (timestamp(entry.time_ns), entry.user, entry.host))
             lines.append(b"\t".join(column or b"-" for column in (*who, *entry.change)) + b"\n")
         return b"".join(lines)
 
-    return ComputedFile(view, "reflog", render, view.area.time_ns)
+    return ComputedFile(view, "reflog", render, view.mounted.time_ns)
 
 
 SECTIONS: Final[Mapping[bytes, Callable[[BrowseContext], ForgeNode]]] = {
@@ -78,8 +78,8 @@ class BrowseRoot(EditableDirectory):
     cache_timeouts = UNCACHED  # each path through it checks the reader
     route = b""
 
-    def __init__(self, area: MountedRepository) -> None:
-        super().__init__(BrowseContext(area), "top", area.time_ns)
+    def __init__(self, mounted: MountedRepository) -> None:
+        super().__init__(BrowseContext(mounted), "top", mounted.time_ns)
 
     async def refresh(self, caller: Caller | None) -> None:
         await self.enter(caller)  # another host may have changed the readers

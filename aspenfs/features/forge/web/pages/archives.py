@@ -30,27 +30,31 @@ _LIST_FILES: Final = ("ls-tree", "-r", "--format=%(objectmode) %(objectsize) %(o
 _SMALL_FILE: Final = re.compile(rb"^(\d+) (\d{3}) (\w+)$", re.MULTILINE)  # in that listing
 
 
-async def archive(place: RepositoryVisit) -> Response:
+async def archive(repository_visit: RepositoryVisit) -> Response:
     """Serves `archive/REVISION.tar.gz` or `.zip`. Its files are in one directory, named like the archive."""
-    named = re.fullmatch(rb"(.+)\.(tar\.gz|zip)", place.rest)
+    named = re.fullmatch(rb"(.+)\.(tar\.gz|zip)", repository_visit.rest)
     if named is None:
         raise errors.NotFound(
             "the name of an archive must be a branch, a tag or a commit id, followed by .tar.gz or .zip"
         )
-    commit = await place.history.resolve(named[1])
+    commit = await repository_visit.history.resolve(named[1])
     form = named[2].decode()
-    stem = f"{place.repository.settings.name.rpartition('/')[2]}-{named[1].decode(errors='replace')}"
+    stem = (
+        f"{repository_visit.repository.settings.name.rpartition('/')[2]}-{named[1].decode(errors='replace')}"
+    )
     stem = re.sub(r"[^\w.+-]", "-", stem, flags=re.ASCII)[:200]
     headers = {**INERT, "content-disposition": f'attachment; filename="{stem}.{form}"'}
-    write = partial(_write, place, commit, form, stem + "/")
-    return Download(partial(while_readable, place, write), headers, _TYPES[form])
+    write = partial(_write, repository_visit, commit, form, stem + "/")
+    return Download(partial(while_readable, repository_visit, write), headers, _TYPES[form])
 
 
-async def _write(place: RepositoryVisit, commit: Commit, form: str, prefix: str, sink: Sink) -> None:
+async def _write(
+    repository_visit: RepositoryVisit, commit: Commit, form: str, prefix: str, sink: Sink
+) -> None:
     arguments = ["archive", f"--prefix={prefix}", commit.id.decode()]
-    async with place.git.copy_for_archive(place.repository) as path:
-        if await _has_pointers(place, commit, path):
-            code = await _write_with_lfs(place, commit, path, [form, *arguments], sink)
+    async with repository_visit.git.copy_for_archive(repository_visit.repository) as path:
+        if await _has_pointers(repository_visit, commit, path):
+            code = await _write_with_lfs(repository_visit, commit, path, [form, *arguments], sink)
             cause = ""
         else:
             level = [] if form == "zip" else [f"-{archive_process.GZIP_LEVEL}"]
@@ -61,7 +65,7 @@ async def _write(place: RepositoryVisit, commit: Commit, form: str, prefix: str,
         raise errors.Unavailable(f"git archive failed: {cause.strip()[:200] or code}")
 
 
-async def _has_pointers(place: RepositoryVisit, commit: Commit, path: Path) -> bool:
+async def _has_pointers(repository_visit: RepositoryVisit, commit: Commit, path: Path) -> bool:
     """Whether a file of the commit is an LFS pointer, with or without its object in this repository."""
     candidates: set[GitTreeEntry] = set()
     unfinished = b""
@@ -77,14 +81,14 @@ async def _has_pointers(place: RepositoryVisit, commit: Commit, path: Path) -> b
     if code:
         raise errors.Unavailable(f"git ls-tree failed: {cause.strip()[:200] or code}")
     for entry in candidates:
-        if await place.history.lfs_pointer(entry):
+        if await repository_visit.history.lfs_pointer(entry):
             return True
-        await place.repository.chunks.yield_to_loop()
+        await repository_visit.repository.chunks.yield_to_loop()
     return False
 
 
 async def _write_with_lfs(
-    place: RepositoryVisit, commit: Commit, path: Path, arguments: list[str], sink: Sink
+    repository_visit: RepositoryVisit, commit: Commit, path: Path, arguments: list[str], sink: Sink
 ) -> int:
     """Runs `archive_process.py`, and answers its requests. Returns its exit code."""
     # In a session of its own, the kernel's autogroups would cancel its niceness.
@@ -110,7 +114,7 @@ async def _write_with_lfs(
                         is_request, size = archive_process.FRAME.unpack(head)
                         data = await children.receive(process.stdio, size)
                         if is_request:  # the process writes while it reads the object
-                            nursery.start_soon(_send_object, place, commit, data, process.stdio)
+                            nursery.start_soon(_send_object, repository_visit, commit, data, process.stdio)
                         else:
                             await sink(data)
             return await process.wait()
@@ -121,8 +125,10 @@ async def _write_with_lfs(
         await children.end(process)
 
 
-async def _send_object(place: RepositoryVisit, commit: Commit, path: bytes, to: trio.abc.SendStream) -> None:
-    reader = await place.history.lfs_object(await place.history.entry(commit, path))
+async def _send_object(
+    repository_visit: RepositoryVisit, commit: Commit, path: bytes, to: trio.abc.SendStream
+) -> None:
+    reader = await repository_visit.history.lfs_object(await repository_visit.history.entry(commit, path))
     with suppress(trio.BrokenResourceError):  # the process has ended, and its exit code says so
         await to.send_all(archive_process.SIZE.pack(-1 if reader is None else reader.size))
         if reader is not None:

@@ -22,79 +22,86 @@ _CONTEXTS: Final = (3, 20, 100, 20_000)  # lines around a change; the last is as
 RANGE_COMMITS_MAX: Final = 250  # listed for a patch or a comparison
 
 
-async def log(place: RepositoryVisit) -> WebPage:
-    if unborn := place.unborn("log"):
+async def log(repository_visit: RepositoryVisit) -> WebPage:
+    if unborn := repository_visit.unborn("log"):
         return unborn
-    at = await place.position()
-    page = place.visit.page_number
-    commits = await place.history.log(at.commit, ROWS + 1, skip=(page - 1) * ROWS, path=at.path)
+    at = await repository_visit.position()
+    page = repository_visit.visit.page_number
+    commits = await repository_visit.history.log(at.commit, ROWS + 1, skip=(page - 1) * ROWS, path=at.path)
     shown = [summary(logged) for logged in commits[:ROWS]]
-    return place.page(
+    return repository_visit.page(
         "log.html",
         "log",
         commits=shown,
         page=page,
         has_more=len(commits) > ROWS,
-        **await location_values(place, at),
+        **await location_values(repository_visit, at),
     )
 
 
-async def commit(place: RepositoryVisit) -> WebPage | Response:
-    shown = await place.history.resolve(place.rest)
-    if "raw" in place.visit.query:
-        return await raw_diff(place, None, shown.id)
-    tags = (await tags_of(place.repository, shown.id))[:ROWS]
-    return place.page(
+async def commit(repository_visit: RepositoryVisit) -> WebPage | Response:
+    shown = await repository_visit.history.resolve(repository_visit.rest)
+    if "raw" in repository_visit.visit.query:
+        return await raw_diff(repository_visit, None, shown.id)
+    tags = (await tags_of(repository_visit.repository, shown.id))[:ROWS]
+    return repository_visit.page(
         "commit.html",
         "log",
-        tags=[(name[len(TAGS) :], place.revision_of(name), await _annotation(place, name)) for name in tags],
+        tags=[
+            (name[len(TAGS) :], repository_visit.revision_of(name), await _annotation(repository_visit, name))
+            for name in tags
+        ],
         commit=summary(shown),
         body=shown.message[:TEXT_BYTES_MAX].strip().partition("\n")[2].strip("\n"),
         author=shown.author._asdict(),
         committer=shown.committer._asdict(),
         parents=[parent.decode() for parent in shown.parents[:ROWS]],
-        checks=[check._asdict() for check in place.tracker.checks(shown.id.decode())],
-        diff=await diff(place, None, shown.id),
+        checks=[check._asdict() for check in repository_visit.tracker.checks(shown.id.decode())],
+        diff=await diff(repository_visit, None, shown.id),
     )
 
 
-async def compare(place: RepositoryVisit) -> WebPage | Response:
+async def compare(repository_visit: RepositoryVisit) -> WebPage | Response:
     """Shows the commits and changes that the revision `to` has added since it diverged from `from`."""
-    query = place.visit.query
-    default = place.revision_of(place.default_ref)
+    query = repository_visit.visit.query
+    default = repository_visit.revision_of(repository_visit.default_ref)
     names = [query.get(field, "").strip().encode() or default for field in ("from", "to")]
     try:
-        old, new = [(await place.history.resolve(name)).id for name in names]
+        old, new = [(await repository_visit.history.resolve(name)).id for name in names]
     except errors.NotFound as error:
-        return place.page("compare.html", "branches", names=names).refused(error)
-    fork = await fork_of(place, old, new)
+        return repository_visit.page("compare.html", "branches", names=names).refused(error)
+    fork = await fork_of(repository_visit, old, new)
     if "raw" in query:
-        return await raw_diff(place, fork, new)
-    added = await between(place, old, new)
-    return place.page("compare.html", "branches", names=names, added=added, diff=await diff(place, fork, new))
+        return await raw_diff(repository_visit, fork, new)
+    added = await between(repository_visit, old, new)
+    return repository_visit.page(
+        "compare.html", "branches", names=names, added=added, diff=await diff(repository_visit, fork, new)
+    )
 
 
-async def fork_of(place: RepositoryVisit, old: bytes, new: bytes) -> bytes:
+async def fork_of(repository_visit: RepositoryVisit, old: bytes, new: bytes) -> bytes:
     """Returns the newest common ancestor of two commits, or `old` if their histories are unrelated."""
-    history = place.history
+    history = repository_visit.history
     return await history.merge_base(await history.commit(old), await history.commit(new)) or old
 
 
-async def between(place: RepositoryVisit, old: bytes, new: bytes) -> dict[str, Any]:
+async def between(repository_visit: RepositoryVisit, old: bytes, new: bytes) -> dict[str, Any]:
     """Returns the template values for the list of commits that `new` has and `old` lacks."""
-    listed = await place.git.run(place.repository, "rev-list", f"-{RANGE_COMMITS_MAX + 1}", new, b"^" + old)
+    listed = await repository_visit.git.run(
+        repository_visit.repository, "rev-list", f"-{RANGE_COMMITS_MAX + 1}", new, b"^" + old
+    )
     if listed.code:
         raise errors.Unavailable(f"git rev-list failed: {listed.stderr.strip()[:200]!r}")
     identities = listed.stdout.split()
     summaries = []
     for identity in identities[:RANGE_COMMITS_MAX]:
-        summaries.append(summary(await place.history.commit(identity)))
+        summaries.append(summary(await repository_visit.history.commit(identity)))
         await trio.lowlevel.checkpoint()
     return {"commits": summaries, "is_cut": len(identities) > len(summaries)}
 
 
 async def diff(
-    place: RepositoryVisit,
+    repository_visit: RepositoryVisit,
     old: bytes | None,
     new: bytes,
     rebase: Rebase | None = None,
@@ -106,11 +113,11 @@ async def diff(
     The query may ask for more `context`, and for one `file`, which `was` at another path. With `w`
     it ignores whitespace.
     """
-    query = place.visit.query
+    query = repository_visit.visit.query
     context = min(number(query, "context", _CONTEXTS[0]), _CONTEXTS[-1])
     paths = [query[field].encode() for field in ("file", "was") if query.get("file") and query.get(field)]
     try:
-        output = await place.history.diff(
+        output = await repository_visit.history.diff(
             old,
             new,
             bytes_max=DIFF_BYTES_MAX,
@@ -132,14 +139,14 @@ async def diff(
 
 
 async def raw_diff(
-    place: RepositoryVisit,
+    repository_visit: RepositoryVisit,
     old: bytes | None,
     new: bytes,
     rebase: Rebase | None = None,
     merge: TrialMerge | None = None,
 ) -> Response:
     """Returns a diff as plain text for `git apply`. Raises TooLarge instead of truncating it."""
-    output = await place.history.diff(old, new, binary=True, rebase=rebase, merge=merge)
+    output = await repository_visit.history.diff(old, new, binary=True, rebase=rebase, merge=merge)
     if output.cut:
         raise errors.TooLarge(
             f"this diff is too large to download (limit {OUTPUT_BYTES_MAX} bytes): "
@@ -148,22 +155,24 @@ async def raw_diff(
     return PlainTextResponse(output.stdout, headers=INERT)
 
 
-async def _annotation(place: RepositoryVisit, ref: bytes) -> dict[str, Any] | None:
+async def _annotation(repository_visit: RepositoryVisit, ref: bytes) -> dict[str, Any] | None:
     """Returns the template values for the message of an annotated tag, or None for any other ref."""
     with suppress(errors.NotFound, errors.TooLarge):
-        if ref.startswith(TAGS) and (tag := await place.history.tag_message(place.history.ref(ref) or b"")):
+        if ref.startswith(TAGS) and (
+            tag := await repository_visit.history.tag_message(repository_visit.history.ref(ref) or b"")
+        ):
             tagger, message = tag
             return {"tagger": tagger.name[:250], "time_s": tagger.time_s, "message": message}
     return None
 
 
-async def refs(prefix: bytes, place: RepositoryVisit) -> WebPage:
+async def refs(prefix: bytes, repository_visit: RepositoryVisit) -> WebPage:
     """Lists the branches by name, with the default branch first, or the tags by version or date."""
-    wanted = place.visit.query.get("q", "").strip().encode().lower()
-    page = place.visit.page_number
-    repository = place.repository
-    default = place.default_ref
-    sorted_tags = newest_tags if place.visit.query.get("sort") == "date" else highest_tags
+    wanted = repository_visit.visit.query.get("q", "").strip().encode().lower()
+    page = repository_visit.visit.page_number
+    repository = repository_visit.repository
+    default = repository_visit.default_ref
+    sorted_tags = newest_tags if repository_visit.visit.query.get("sort") == "date" else highest_tags
     names = list(repository.refs.below(prefix) if prefix == HEADS else await sorted_tags(repository))
     if wanted:
         names = [name for name in names if wanted in name[len(prefix) :].lower()]
@@ -173,8 +182,17 @@ async def refs(prefix: bytes, place: RepositoryVisit) -> WebPage:
     for name in names[(page - 1) * ROWS : page * ROWS]:
         tip = None
         with suppress(errors.NotFound, errors.TooLarge):  # a tag may name any object
-            tip = summary(await place.history.resolve(name))
-        ref_rows.append((name[len(prefix) :], place.revision_of(name), tip, await _annotation(place, name)))
+            tip = summary(await repository_visit.history.resolve(name))
+        ref_rows.append(
+            (
+                name[len(prefix) :],
+                repository_visit.revision_of(name),
+                tip,
+                await _annotation(repository_visit, name),
+            )
+        )
         await trio.lowlevel.checkpoint()
     tab = "branches" if prefix == HEADS else "tags"
-    return place.page("refs.html", tab, found=ref_rows, page=page, has_more=len(names) > page * ROWS)
+    return repository_visit.page(
+        "refs.html", tab, found=ref_rows, page=page, has_more=len(names) > page * ROWS
+    )

@@ -92,16 +92,16 @@ def _translated(gitea_page: str) -> str | None:
     return None
 
 
-async def imported_item(place: RepositoryVisit) -> Response:
+async def imported_item(repository_visit: RepositoryVisit) -> Response:
     """Redirects from the number that an issue or pull request had in Gitea to its page."""
-    matched = re.fullmatch(rb"([0-9]{1,10})(/changes)?", place.rest)
+    matched = re.fullmatch(rb"([0-9]{1,10})(/changes)?", repository_visit.rest)
     if matched is None:
         raise no_page()
-    item = place.tracker.item(local_number(place.repository, int(matched[1])))
+    item = repository_visit.tracker.item(local_number(repository_visit.repository, int(matched[1])))
     if item.kind != PATCH:
-        return _redirect(place.visit, f"{place.base}/issues/{item.number}")
+        return _redirect(repository_visit.visit, f"{repository_visit.base}/issues/{item.number}")
     tab = "/changes" if matched[2] else ""
-    return _redirect(place.visit, f"{place.base}/patches/{item.number}{tab}")
+    return _redirect(repository_visit.visit, f"{repository_visit.base}/patches/{item.number}{tab}")
 
 
 def _redirect(visit: Visit, address: str) -> Response:

@@ -24,23 +24,25 @@ class _Enough(Exception):
     """Raised to stop git when the page is full."""
 
 
-async def search(place: RepositoryVisit) -> WebPage:
+async def search(repository_visit: RepositoryVisit) -> WebPage:
     """Shows the lines below a path that contain the query's `q`; with `case`, in the same case."""
-    if unborn := place.unborn("code"):
+    if unborn := repository_visit.unborn("code"):
         return unborn
-    at = await place.position()
-    text = place.visit.query.get("q", "")
-    await place.history.entry(at.commit, at.path)  # raises NotFound for a missing path
-    values = await location_values(place, at)
+    at = await repository_visit.position()
+    text = repository_visit.visit.query.get("q", "")
+    await repository_visit.history.entry(at.commit, at.path)  # raises NotFound for a missing path
+    values = await location_values(repository_visit, at)
     if len(text) > TEXT_CHARS_MAX or "\n" in text or "\0" in text:
         refusal = errors.InvalidArgument(
             f"the search text must be one line of at most {TEXT_CHARS_MAX} characters"
         )
-        return place.page("search.html", "code", found=None, **values).refused(refusal)
-    return place.page("search.html", "code", found=await _grep(place, at, text) if text else None, **values)
+        return repository_visit.page("search.html", "code", found=None, **values).refused(refusal)
+    return repository_visit.page(
+        "search.html", "code", found=await _grep(repository_visit, at, text) if text else None, **values
+    )
 
 
-async def _grep(place: RepositoryVisit, at: CommitPath, text: str) -> dict[str, Any]:
+async def _grep(repository_visit: RepositoryVisit, at: CommitPath, text: str) -> dict[str, Any]:
     """Returns git's output, and `cut`: why it is incomplete ("size" or "time"), or empty."""
     output = bytearray()
     lines = 0
@@ -53,14 +55,16 @@ async def _grep(place: RepositoryVisit, at: CommitPath, text: str) -> dict[str, 
         if lines > FOUND_LINES_MAX or len(output) > FOUND_BYTES_MAX:
             raise _Enough
 
-    case = [] if place.visit.query.get("case") else ["--ignore-case"]
+    case = [] if repository_visit.visit.query.get("case") else ["--ignore-case"]
     arguments: list[str | bytes] = [*_GREP, *case, "-e", text.encode(), at.commit.id, "--", at.path or b"."]
-    key = place.repository.cache_key, *arguments
+    key = repository_visit.repository.cache_key, *arguments
     if known := _results.get(key):
         return known
     try:
         with suppress(_Enough):
-            code, stderr = await place.git.scan(place.repository, arguments, keep, SEARCH_S)
+            code, stderr = await repository_visit.git.scan(
+                repository_visit.repository, arguments, keep, SEARCH_S
+            )
             if code not in (0, 1):
                 raise errors.Unavailable(f"git grep failed: {stderr.strip()[:200]!r}")
             cut = ""
@@ -70,13 +74,13 @@ async def _grep(place: RepositoryVisit, at: CommitPath, text: str) -> dict[str, 
     return values if cut == "time" else _results.keep(key, values, len(output) + len(at.path) + 1000)
 
 
-async def find(place: RepositoryVisit) -> WebPage:
+async def find(repository_visit: RepositoryVisit) -> WebPage:
     """Shows the files below a path whose paths contain all words of the query's `q`, in any case."""
-    if unborn := place.unborn("code"):
+    if unborn := repository_visit.unborn("code"):
         return unborn
-    at = await place.position()
-    words = place.visit.query.get("q", "")[:TEXT_CHARS_MAX].casefold().split()
-    await place.history.entry(at.commit, at.path)  # raises NotFound for a missing path
+    at = await repository_visit.position()
+    words = repository_visit.visit.query.get("q", "")[:TEXT_CHARS_MAX].casefold().split()
+    await repository_visit.history.entry(at.commit, at.path)  # raises NotFound for a missing path
     matching = list[bytes]()
     unread = b""
     is_cut = True
@@ -93,9 +97,11 @@ async def find(place: RepositoryVisit) -> WebPage:
 
     arguments: list[str | bytes] = ["ls-tree", "-r", "-z", "--name-only", at.commit.id, "--", at.path or b"."]
     with suppress(_Enough, errors.Busy):
-        code, stderr = await place.git.scan(place.repository, arguments, keep, SEARCH_S)
+        code, stderr = await repository_visit.git.scan(repository_visit.repository, arguments, keep, SEARCH_S)
         if code:
             raise errors.Unavailable(f"git ls-tree failed: {stderr.strip()[:200]!r}")
         is_cut = False
-    values = await location_values(place, at)
-    return place.page("find.html", "code", found=matching[:FOUND_LINES_MAX], is_cut=is_cut, **values)
+    values = await location_values(repository_visit, at)
+    return repository_visit.page(
+        "find.html", "code", found=matching[:FOUND_LINES_MAX], is_cut=is_cut, **values
+    )

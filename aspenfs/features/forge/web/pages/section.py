@@ -75,18 +75,18 @@ def add_to(site: Site, service: ForgeService) -> None:
     site.start.panels["repositories"] = partial(_start, service)
 
 
-def _is_of_use(service: ForgeService, who: Authorizer) -> bool:
+def _is_of_use(service: ForgeService, authorizer: Authorizer) -> bool:
     """Whether a visitor has rights in the forge, or a repository may be public. It examines only a few."""
     with suppress(errors.AspenError):
-        return who.may_reach("forge") or any(
+        return authorizer.may_reach("forge") or any(
             count == ROWS or ANONYMOUS in service.forge.find(name).settings.readers
             for count, name in enumerate(service.forge.names("", ROWS + 1))
         )
     return True
 
 
-async def _start(service: ForgeService, visit: Visit, who: Authorizer) -> dict[str, Any] | None:
-    if not _is_of_use(service, who):
+async def _start(service: ForgeService, visit: Visit, authorizer: Authorizer) -> dict[str, Any] | None:
+    if not _is_of_use(service, authorizer):
         return None
     # The site has checked the token, but perhaps without a quorum, and so by rights that may have ended.
     await service.forge.store.barrier()

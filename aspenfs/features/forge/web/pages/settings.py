@@ -45,31 +45,31 @@ async def new_repository(visit: Visit, visitor: Visitor) -> WebPage | Response:
     return redirect(f"/forge/{quote(created['name'])}")
 
 
-async def answer(place: RepositoryVisit) -> WebPage | Response:
-    if place.rest:
+async def answer(repository_visit: RepositoryVisit) -> WebPage | Response:
+    if repository_visit.rest:
         raise no_page()
-    requester = requester_of(place.visit, place.visitor)
-    if place.visit.is_post:
+    requester = requester_of(repository_visit.visit, repository_visit.visitor)
+    if repository_visit.visit.is_post:
         try:
-            result = await _perform(place, requester, place.visit.form)
+            result = await _perform(repository_visit, requester, repository_visit.visit.form)
             return redirect(result) if isinstance(result, str) else result
         except REFUSALS as error:
             if isinstance(error, errors.Stale):
-                place.visit.form.clear()  # so that the page shows the policy as it is now
-            return _page(place).refused(error)
-    return _page(place)
+                repository_visit.visit.form.clear()  # so that the page shows the policy as it is now
+            return _page(repository_visit).refused(error)
+    return _page(repository_visit)
 
 
-def _page(place: RepositoryVisit, removed: RefRule | None = None) -> WebPage:
+def _page(repository_visit: RepositoryVisit, removed: RefRule | None = None) -> WebPage:
     """Returns the settings. A rule that was just `removed` fills the form for a new one, as the way back."""
-    settings = place.repository.settings
-    visitor = place.visitor
+    settings = repository_visit.repository.settings
+    visitor = repository_visit.visitor
     if visitor.authorizer is None or not settings.may_administer(visitor.who):
         raise errors.NotPermitted(f"only the admins of {settings.name} may open its settings")
-    if not visitor.may_manage(place.repository):
+    if not visitor.may_manage(repository_visit.repository):
         advice = advice_for(visitor.authorizer, SecretsOperation.UPDATE, f"forge/{settings.name}")
         raise errors.NotPermitted(f"no policy lets you change the settings of {settings.name}: {advice}")
-    return place.page(
+    return repository_visit.page(
         "settings.html",
         "settings",
         roles={role: getattr(settings, role) for role in ROLES},
@@ -77,7 +77,7 @@ def _page(place: RepositoryVisit, removed: RefRule | None = None) -> WebPage:
         rules=[asdict(rule) for rule in settings.rules],
         removed=removed and asdict(removed),
         edition_seen=_edition(settings),
-        may_delete=visitor.may_manage(place.repository, SecretsOperation.DELETE),
+        may_delete=visitor.may_manage(repository_visit.repository, SecretsOperation.DELETE),
     )
 
 
@@ -86,15 +86,17 @@ def _edition(settings: RepositorySettings) -> str:
     return hashlib.sha256(policy_file.render(settings).encode()).hexdigest()
 
 
-async def _perform(place: RepositoryVisit, requester: Requester, form: Mapping[str, str]) -> str | WebPage:
+async def _perform(
+    repository_visit: RepositoryVisit, requester: Requester, form: Mapping[str, str]
+) -> str | WebPage:
     """Carries out a form, and returns the page that shows the result, or its address."""
-    settings = place.repository.settings
+    settings = repository_visit.repository.settings
     action = form.get("action", "")
     params: dict[str, Any] = {"name": settings.name}
     match action:
         case "general":
             params["description"], branch = form.get("description", ""), form.get("branch", "").strip()
-            if branch != printable_ref(place.default_ref.removeprefix(HEADS)):
+            if branch != printable_ref(repository_visit.default_ref.removeprefix(HEADS)):
                 params["branch"] = branch
             await METHODS["forge.set"](requester, params)
         case "access" | "rule" | "remove-rule":
@@ -105,8 +107,8 @@ async def _perform(place: RepositoryVisit, requester: Requester, form: Mapping[s
             await METHODS["forge.policy"](requester, params)
             removed = [rule for rule in settings.rules if rule not in wanted.rules]
             if action == "remove-rule" and removed:
-                return _page(place, removed[0])
-            return f"{place.base}/settings#{'access' if action == 'access' else 'rules'}"
+                return _page(repository_visit, removed[0])
+            return f"{repository_visit.base}/settings#{'access' if action == 'access' else 'rules'}"
         case "rename":
             new_name = check_repository(form.get("new_name", "").strip())
             await METHODS["forge.rename"](requester, params | {"new_name": new_name})
@@ -118,7 +120,7 @@ async def _perform(place: RepositoryVisit, requester: Requester, form: Mapping[s
             return "/forge"
         case _:
             raise errors.InvalidArgument("unknown form: reload the page")
-    return f"{place.base}/settings"
+    return f"{repository_visit.base}/settings"
 
 
 def _policy_change(settings: RepositorySettings, form: Mapping[str, str]) -> dict[str, Any]:

@@ -22,25 +22,25 @@ _REMOTE: Final = re.compile(r"(?:(https?|ssh|git)://)?(?:[^/@]*@)?([a-zA-Z0-9.-]
 
 
 async def addresses(
-    place: RepositoryVisit, commit: Commit, folder: bytes, entries: Sequence[GitTreeEntry]
+    repository_visit: RepositoryVisit, commit: Commit, folder: bytes, entries: Sequence[GitTreeEntry]
 ) -> dict[bytes, str]:
     """Returns an address by name for those of a directory's `entries` that are submodules with a page."""
     modules = [entry for entry in entries if entry.is_submodule]
-    urls = await _urls(place, commit) if modules else {}
+    urls = await _urls(repository_visit, commit) if modules else {}
     by_name = {}
     for entry in modules:
         url = urls.get(posixpath.join(folder, entry.name), "").rstrip("/").removesuffix(".git")
-        if address := await _local(place, url, entry.id) or _foreign(url):
+        if address := await _local(repository_visit, url, entry.id) or _foreign(url):
             by_name[entry.name] = address
         await trio.lowlevel.checkpoint()
     return by_name
 
 
-async def _urls(place: RepositoryVisit, commit: Commit) -> dict[bytes, str]:
-    entry = (await place.history.entries(commit.tree)).get(b".gitmodules")
-    if entry is None or entry.is_submodule or await place.history.size(entry.id) > _FILE_BYTES_MAX:
+async def _urls(repository_visit: RepositoryVisit, commit: Commit) -> dict[bytes, str]:
+    entry = (await repository_visit.history.entries(commit.tree)).get(b".gitmodules")
+    if entry is None or entry.is_submodule or await repository_visit.history.size(entry.id) > _FILE_BYTES_MAX:
         return {}
-    content = await (await place.history.open(entry.id)).read(0, _FILE_BYTES_MAX)
+    content = await (await repository_visit.history.open(entry.id)).read(0, _FILE_BYTES_MAX)
     urls = {}
     for section in content.split(b"[submodule"):
         settings = {name: value.strip().strip(b'"') for name, value in _SETTING.findall(section)}
@@ -48,18 +48,18 @@ async def _urls(place: RepositoryVisit, commit: Commit) -> dict[bytes, str]:
     return urls
 
 
-async def _local(place: RepositoryVisit, url: str, commit: bytes) -> str:
+async def _local(repository_visit: RepositoryVisit, url: str, commit: bytes) -> str:
     """Returns the commit's page, if the URL's path names a readable repository of this forge that has it.
 
     The URL's host is ignored, because a cluster has many names.
     """
     if url.startswith(("./", "../")):
-        name = posixpath.normpath(f"{place.repository.settings.name}/{url}")
+        name = posixpath.normpath(f"{repository_visit.repository.settings.name}/{url}")
     else:
         path = "/" + remote[4] if (remote := _REMOTE.fullmatch(url)) else url
         name = path.split("/forge/", 1)[-1].lstrip("/")
     with suppress(errors.NotFound, errors.AccessDenied, errors.InvalidArgument, errors.NameTooLong):
-        if await place.visitor.find(check_repository(name)).find(bytes.fromhex(commit.decode())):
+        if await repository_visit.visitor.find(check_repository(name)).find(bytes.fromhex(commit.decode())):
             return f"/forge/{quote(name)}/-/tree/{commit.decode()}"
     return ""
 

@@ -75,22 +75,24 @@ class Renewal:
     async def run(self) -> None:
         """Renews without a request of the owner. Raises like `check`, and Conflict if the row has changed."""
         if self.owned.policy:
-            who = await self._export()
-            subject = who.subject
+            authorizer = await self._export()
+            subject = authorizer.subject
         else:
             gid = self._gid()
-            who = await self._core.authorizer(CallerCredentials(uid=self._name.uid, gid=gid))
-            subject = await self._core.user_subject(self._name.uid, gid)  # `who` may cache old groups
-        await self._renew(who, subject, self.owned, "automatic")
+            authorizer = await self._core.authorizer(CallerCredentials(uid=self._name.uid, gid=gid))
+            subject = await self._core.user_subject(self._name.uid, gid)  # `authorizer` may cache old groups
+        await self._renew(authorizer, subject, self.owned, "automatic")
 
-    async def run_for(self, who: Authorizer) -> None:
+    async def run_for(self, authorizer: Authorizer) -> None:
         """Renews at the owner's request. Raises like `run`, and Busy."""
         if sum(expiry_s(issued) >= self._mount.now_s() for issued in self._certificates) > FORMER_MAX:
             raise errors.Busy(
                 f"cannot renew: too many former certificates are still valid (limit {FORMER_MAX}); "
                 "wait until one expires"
             )
-        await self._renew(who, who.subject, owned_by(self._core, who.identity, self.owned), "requested")
+        await self._renew(
+            authorizer, authorizer.subject, owned_by(self._core, authorizer.identity, self.owned), "requested"
+        )
 
     async def has_revoked_chain(self, successor: issue.Reissue | None = None) -> bool:
         """Whether a CA above the certificate is revoked, or with `successor` a CA above that one."""
@@ -115,10 +117,10 @@ class Renewal:
     async def _export(self) -> Authorizer:
         """Returns the rights of the export that owns the certificate. Raises AccessDenied if it is gone."""
         owner = ExportOwner(self._name.uid, self.owned.policy)
-        who = await self._core.policy_authorizer(owner.policy)
-        if not who.may(SecretsOperation.READ, owner.proof_path(self._path, self._name.role)):
+        authorizer = await self._core.policy_authorizer(owner.policy)
+        if not authorizer.may(SecretsOperation.READ, owner.proof_path(self._path, self._name.role)):
             raise errors.AccessDenied("the certificate's export is deleted, or no longer has the role")
-        return who
+        return authorizer
 
     def _gid(self) -> int:
         """Returns the owner's gid. Raises AccessDenied if the uid may be somebody else on this host."""
@@ -157,10 +159,12 @@ class Renewal:
             self._mount, owner.identity, self._name.role, self._data, self._certificates[0]
         )
 
-    async def _renew(self, who: Authorizer, owner: Subject, owned: OwnedCertificate, kind: str) -> None:
+    async def _renew(
+        self, authorizer: Authorizer, owner: Subject, owned: OwnedCertificate, kind: str
+    ) -> None:
         mount = self._mount
         row = self._name.row
-        with who.record(SecretsOperation.UPDATE, self._request_path) as entry:
+        with authorizer.record(SecretsOperation.UPDATE, self._request_path) as entry:
             entry.add(details=json.dumps({"renewal": kind}))
             await self._check_key()
             response, rows = await (await self._plan(owner)).sign(mount)
