@@ -19,9 +19,10 @@ Not here: what certificates mean (`cluster/peers/ca.py`), checking the log ids a
 import json
 import os
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from aspenfs.errors import Corrupt, IdentityLost, InvalidArgument
+from aspenfs.host import state_json
 from aspenfs.host.disk import FULL_ERRNOS, sync_directory
 from aspenfs.limits import PEER_PREVIOUS_NONCES_MAX
 from aspenfs.seams import Entropy
@@ -63,14 +64,7 @@ def read(directory: Path) -> NodeIdentity | None:
     except FileNotFoundError:
         return None
     try:
-        fields: Any = json.loads(text)
-        if fields["format"] != FORMAT:
-            raise Corrupt(
-                str(path),
-                0,
-                f"the file has format {fields['format']!r}, but this release reads only format {FORMAT}",
-                "use the release of aspenfs that wrote it",
-            )
+        fields = state_json.parse(text, path, FORMAT)
         identity = NodeIdentity(bytes.fromhex(fields["cluster_id"]), fields["name"], fields["node_id"])
     except (ValueError, KeyError, TypeError) as error:
         raise Corrupt(str(path), 0, f"invalid identity file: {error!r}", _ADVICE) from error

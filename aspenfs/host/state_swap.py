@@ -19,9 +19,10 @@ Between steps 2 and 4 nothing may be appended to a log that is reset, because a 
 
 import contextlib
 import json
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from aspenfs.errors import Corrupt
+from aspenfs.host import state_json
 from aspenfs.seams import Disk
 
 FORMAT: Final = 1
@@ -154,14 +155,7 @@ def _read(disk: Disk) -> Swap | None:
     finally:
         file.close()
     try:
-        fields: Any = json.loads(content)
-        if fields["format"] != FORMAT:
-            raise Corrupt(
-                MARKER,
-                0,
-                f"the file has format {fields['format']!r}, but this release reads only format {FORMAT}",
-                "use the release of aspenfs that wrote it",
-            )
+        fields = state_json.parse(content, MARKER, FORMAT)
         swap = Swap(tuple(fields["replace"]), tuple(fields["remove"]), fields["log_index"])
     except (ValueError, KeyError, TypeError) as error:
         raise Corrupt(MARKER, 0, f"invalid swap file: {error!r}", _ADVICE) from error

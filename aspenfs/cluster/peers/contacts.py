@@ -8,11 +8,11 @@
 import json
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from aspenfs.cluster.peers.join import BootstrapPeer
 from aspenfs.errors import Corrupt
-from aspenfs.host import identity
+from aspenfs.host import identity, state_json
 
 FILE_NAME: Final = "contacts.json"
 FORMAT: Final = 1
@@ -34,14 +34,7 @@ def read(directory: Path) -> dict[int, BootstrapPeer]:
     """Returns the members in `contacts.json`, or {} without that file. Raises Corrupt if it is malformed."""
     path = directory / FILE_NAME
     try:
-        fields: Any = json.loads(path.read_bytes())
-        if fields["format"] != FORMAT:
-            raise Corrupt(
-                str(path),
-                0,
-                f"the file has format {fields['format']!r}, but this release reads only format {FORMAT}",
-                "use the release of aspenfs that wrote it",
-            )
+        fields = state_json.parse(path.read_bytes(), path, FORMAT)
         return {
             int(row["node"]): BootstrapPeer(tuple(map(str, row["addresses"])), bytes.fromhex(row["born"]))
             for row in fields["members"]

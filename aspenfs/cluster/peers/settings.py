@@ -25,13 +25,13 @@ import socket
 import struct
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from aspenfs.cluster.peers import addresses
 from aspenfs.cluster.peers.addresses import PeerAddress
 from aspenfs.cluster.tunnel import key as iroh_key
 from aspenfs.errors import Corrupt, InvalidArgument
-from aspenfs.host import identity, strict_json
+from aspenfs.host import identity, state_json
 from aspenfs.limits import NODE_NAME_BYTES_MAX, PEER_ADDRESSES_MAX, PEER_PORT
 
 logger = logging.getLogger(__name__)
@@ -192,14 +192,7 @@ def read(directory: Path) -> PeerSettings | None:
     """Reads `peer.json`; returns None if it is missing. Raises Corrupt if it is malformed."""
     path = directory / FILE_NAME
     try:
-        fields: Any = strict_json.loads(path.read_bytes())
-        if fields["format"] != FORMAT:
-            raise Corrupt(
-                str(path),
-                0,
-                f"the file has format {fields['format']!r}, but this release reads only format {FORMAT}",
-                "use the release of aspenfs that wrote it",
-            )
+        fields = state_json.parse(path.read_bytes(), path, FORMAT)
         # Without this check, a text in place of `advertise` would be taken for a list of its characters.
         kinds: dict[str, type] = {"name": str, "listen": str, "advertise": list}
         if wrong := [name for name, kind in kinds.items() if type(fields.get(name)) is not kind]:

@@ -13,11 +13,11 @@ The file stays in the state directory until it is removed atomically with the ba
 
 import json
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from aspenfs.cluster.raft.types import Configuration
 from aspenfs.errors import Corrupt, Diverged
-from aspenfs.host import identity
+from aspenfs.host import identity, state_json
 
 FILE_NAME: Final = "quarantine.json"
 FORMAT: Final = 1
@@ -52,14 +52,7 @@ def read(directory: Path) -> StateQuarantine | None:
     """
     path = directory / FILE_NAME
     try:
-        fields: Any = json.loads(path.read_bytes())
-        if fields["format"] != FORMAT:
-            raise Corrupt(
-                str(path),
-                0,
-                f"the file has format {fields['format']!r}, but this release reads only format {FORMAT}",
-                "use the release of aspenfs that wrote it",
-            )
+        fields = state_json.parse(path.read_bytes(), path, FORMAT)
         return StateQuarantine(
             int(fields["index"]),
             bytes.fromhex(fields["digest"]),
