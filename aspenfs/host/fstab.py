@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 FILE: Final = Path("/etc/fstab")
+_OCTAL: Final = re.compile(rb"\\([0-3][0-7]{2})")
 
 
 class Line(NamedTuple):
@@ -21,16 +22,17 @@ def escaped(field: str) -> str:
     return "".join(f"\\{ord(char):03o}" if char in " \t\n\\#" else char for char in field)
 
 
-def _unescaped(field: str) -> str:
-    return re.sub(r"\\([0-3][0-7]{2})", lambda match: chr(int(match[1], 8)), field)
+def unescaped(field: bytes) -> str:
+    """Decodes a field, also one of the kernel's table of mounts. Undecodable bytes become surrogates."""
+    return os.fsdecode(_OCTAL.sub(lambda match: bytes([int(match[1], 8)]), field))
 
 
 def lines() -> Iterator[Line]:
     """Yields the lines that mount something; none if the file is unreadable."""
     try:
-        text = os.fsdecode(FILE.read_bytes())
+        content = FILE.read_bytes()
     except OSError:
         return
-    for fields in map(str.split, text.splitlines()):
-        if len(fields) >= len(Line._fields) and not fields[0].startswith("#"):
-            yield Line(*map(_unescaped, fields[: len(Line._fields)]))
+    for fields in map(bytes.split, content.splitlines()):
+        if len(fields) >= len(Line._fields) and not fields[0].startswith(b"#"):
+            yield Line(*map(unescaped, fields[: len(Line._fields)]))
