@@ -1,19 +1,16 @@
 """The parameter types for times and sizes, and their formatting."""
 
-import re
 from collections.abc import Mapping
 from typing import Any, Final
 
 import click
 
 from aspenfs.durations import HOOK_FORM, WITH_UNIT, parse_duration_s
+from aspenfs.host.sizes import UNITS_BYTES, parse_size_bytes
 
 _AMOUNT_MAX: Final = (1 << 62) - 1  # the sum of two fits a signed 64-bit number
 _DAY_MS: Final = 86_400_000
 _UNITS_MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000}
-_UNITS_BYTES: Final[Mapping[str, int]] = {"": 1, "B": 1} | {
-    unit + end: 1024**power for power, unit in enumerate("KMGT", 1) for end in ("", "iB")
-}
 
 
 class Duration(click.ParamType[int]):
@@ -55,10 +52,10 @@ class Size(click.ParamType[int]):
     name = "size"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        match = re.fullmatch("([0-9]{1,18}) ?([A-Za-z]*)", str(value))
-        if match is None or match[2] not in _UNITS_BYTES:
+        amount = parse_size_bytes(str(value))
+        if amount is None:
             self.fail(f"{value!r} is not a size like 4096, 500M or 2GiB", param, ctx)
-        if (amount := int(match[1]) * _UNITS_BYTES[match[2]]) > _AMOUNT_MAX:
+        if amount > _AMOUNT_MAX:
             self.fail(
                 f"{value!r} is too large: the limit is {_AMOUNT_MAX} bytes; 0 stands for no limit", param, ctx
             )
@@ -88,7 +85,7 @@ def exact_time(time_ms: int) -> str:
 
 def exact_size(size_bytes: int) -> str:
     """Formats a size as an option takes it, without rounding."""
-    return _in_largest_unit(size_bytes, _UNITS_BYTES)
+    return _in_largest_unit(size_bytes, UNITS_BYTES)
 
 
 def _in_largest_unit(amount: int, units: Mapping[str, int]) -> str:
