@@ -90,8 +90,9 @@ def pack(value: BackupHeader | BackupTrailer) -> bytes:
     return packed
 
 
-def unpack_header(frame: BackupFrame, name: str) -> BackupHeader:
-    match _unpacked(frame, name):
+def header_of(fields: object) -> BackupHeader | None:
+    """Returns the header of a backup or a restore point, or None if a field is missing or invalid."""
+    match fields:
         case {
             "cluster_id": bytes(cluster_id),
             "cluster": str(cluster),
@@ -107,7 +108,14 @@ def unpack_header(frame: BackupFrame, name: str) -> BackupHeader:
             return BackupHeader(
                 cluster_id, cluster, node, index, term, created_ns, release, rows, row_bytes, kept_ns
             )
-    raise corrupt(name, frame.offset, "the header has missing or invalid fields")
+    return None
+
+
+def unpack_header(frame: BackupFrame, name: str) -> BackupHeader:
+    header = header_of(_unpacked(frame, name))
+    if header is None:
+        raise corrupt(name, frame.offset, "the header has missing or invalid fields")
+    return header
 
 
 def unpack_end(frame: BackupFrame, name: str) -> BackupTrailer:

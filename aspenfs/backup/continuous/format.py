@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 from blake3 import blake3
 
-from aspenfs.backup.format import BackupHeader
+from aspenfs.backup.format import BackupHeader, header_of
 from aspenfs.crypto.age.file import AgeIdentity, AgeRecipient, decrypt, encrypt
 from aspenfs.errors import Corrupt, InvalidArgument
 from aspenfs.limits import BACKUP_FRAME_BYTES_MAX, BUCKET_ANSWER_BYTES_MAX
@@ -190,29 +190,16 @@ def unpack_point(content: bytes, name: str) -> Point:
             cause = f"this program cannot read format {number} at feature level {level}"
             raise Corrupt(name, 0, cause, "use the version of aspenfs that wrote it, or a newer one")
         case {
-            "header": {
-                "cluster_id": bytes(cluster_id),
-                "cluster": str(cluster),
-                "node": int(node),
-                "index": int(index),
-                "term": int(term),
-                "created_ns": int(created_ns),
-                "release": str(release),
-                "rows": int(rows),
-                "row_bytes": int(row_bytes),
-            },
+            "header": header_fields,
             "level": int(level),
             "name_key": bytes(key),
             "period_s": int(period_s),
             "lists": lists,
             "chunk_count": int(chunk_count),
             "lost": list(lost),
-        }:
+        } if header := header_of(header_fields):
             can_name_parts = len(key) == NAME_KEY_BYTES and period_s > 0
             if can_name_parts and level >= levels.FIRST and all(type(digest) is bytes for digest in lost):
-                header = BackupHeader(
-                    cluster_id, cluster, node, index, term, created_ns, release, rows, row_bytes
-                )
                 return Point(header, level, key, period_s, _entries(lists, name), chunk_count, lost)
     raise _corrupt(name, "the restore point has missing or invalid fields")
 
