@@ -117,8 +117,8 @@ class MessageDelivery(NamedTuple):
 class Published(NamedTuple):
     """The result of publishing a batch."""
 
-    places: Sequence[tuple[int, int] | None]  # (partition, offset) of each message; None if that is forgotten
-    repeated: int  # how many of the first messages were skipped, because their numbers had been used
+    places: Sequence[tuple[int, int] | None]  # (partition, offset) of each message; None if that is unknown
+    repeated: int  # how many were skipped: the first ones, and those that a queue has from another user
     different: int = 0  # how many of those had other content, which only a leader of release 0.10.0 skips
 
 

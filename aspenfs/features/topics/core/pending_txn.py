@@ -44,6 +44,7 @@ class PendingTxn:
         knows_queues: bool = False,
         may_park: bool = False,
         knows_job_times: bool = False,
+        shares_jobs: bool = False,
     ) -> None:
         """Begins an empty transaction on `state`.
 
@@ -51,11 +52,13 @@ class PendingTxn:
         is full. `notes_overdue` means that all members know withdrawn dead letters, and `knows_queues` that
         they know the rows of jobs. `may_park` means that the disk has room for those, too.
         `knows_job_times` means that all members can read the starts and delays that a queue stores.
+        `shares_jobs` means that a queue compares the producers of different users.
         """
         self.knows_queues = knows_queues
         self.may_park = may_park and not no_space
         self.notes_overdue = notes_overdue
         self.knows_job_times = knows_job_times
+        self.shares_jobs = shares_jobs
         self.state = state
         self._time_ns = time_ns
         self._no_space = no_space

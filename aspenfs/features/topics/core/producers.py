@@ -4,9 +4,15 @@ A producer's row has the numbers and places of its last batch. That suffices for
 numbers itself. One that a user names may send numbers out of order, or share its name with another caller. So
 each of its messages leaves a fingerprint: hashes of the caller and of the content. A number is skipped only
 if its fingerprint matches. Older releases ignore these further rows, and remove them when they expire.
+
+Each local user has producers of their own, so that nobody can use up another's numbers. But one account may
+have another uid on each host. So a queue also skips a message that a *namesake* has stored under the same
+number: that is another user's producer of the same name.
 """
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
+from functools import partial
 from hashlib import blake2s
 from itertools import groupby
 from typing import Any, Final
@@ -22,6 +28,14 @@ _BLOCK: Final = 128  # numbers whose fingerprints share a row; a largest batch w
 # The keys of the further rows begin like those of a topic with the id 0, which does not exist.
 _FINGERPRINTS = pack_u64(0) + b"f"
 _RUN = pack_u64(0) + b"r"
+_USERS = pack_u64(0) + b"u"
+_USERS_MAX: Final = 16  # the last ones of a name; each has the fingerprints of all that it has sent
+_USER_PREFIX: Final = re.compile(rb"uid:[0-9]{1,10}:")
+
+
+def of_user(uid: int, name: bytes) -> bytes:
+    """Returns the whole name of a local user's producer. Those of root and of logins have no prefix."""
+    return b"uid:%d:%s" % (uid, name)
 
 
 def short_hash(*fields: Any) -> bytes:
@@ -29,12 +43,21 @@ def short_hash(*fields: Any) -> bytes:
     return blake2s(rows.pack(*fields), digest_size=_HASH_BYTES).digest()
 
 
+def _block_of(producer_id: bytes, number: int) -> bytes:
+    """Returns the name of the row that has a number's fingerprint."""
+    return _FINGERPRINTS + pack_u64(number // _BLOCK) + producer_id
+
+
 class Producer:
     """One producer of one topic, during one request. Without a `caller` it keeps no fingerprints."""
 
     def __init__(self, draft: PendingTxn, topic_id: int, name: bytes, caller: bytes | None) -> None:
         self._draft = draft
-        self._id = pack_u64(topic_id) + name
+        self._topic = pack_u64(topic_id)
+        self._id = self._topic + name
+        prefix = _USER_PREFIX.match(name)
+        self._user = prefix[0] if prefix else b""
+        self._given_name = name.removeprefix(self._user)
         self._caller = caller
         # Its last batch had the numbers from `_begin` up to `_end`.
         self._begin, self._places = self._get(self._id) or (0, ())
@@ -83,6 +106,28 @@ class Producer:
             f"published: give new input a new producer, or continue at sequence number {self._end}"
         )
 
+    def stored_by_namesakes(self, messages: Mapping[int, Any]) -> set[int]:
+        """Returns the numbers, which are the keys of `messages`, under which a namesake has the same one."""
+        stored_numbers = set()
+        for user in {b"", *self._get(self._users_row())} - {self._user}:
+            namesake = self._topic + user + self._given_name
+            for block, block_numbers in groupby(messages, partial(_block_of, namesake)):
+                contents = {slot: content for slot, _, content in self._get(block)}
+                for number in block_numbers:
+                    content = contents.get(number % _BLOCK)
+                    if content and content == self._content(messages[number]):
+                        stored_numbers.add(number)
+        return stored_numbers
+
+    def record_user(self) -> None:
+        """Lets the namesakes find this producer. They always look for the one without a prefix."""
+        if self._user:
+            others = [user for user in self._get(self._users_row()) if user != self._user]
+            self._set(self._users_row(), self._user, *others[: _USERS_MAX - 1])
+
+    def _users_row(self) -> bytes:
+        return _USERS + self._topic + self._given_name
+
     def record(self, sequence: int, messages: Sequence[Any], places: Sequence[Any]) -> None:
         """Records a batch that ends in new messages."""
         self._set(self._id, sequence, places)
@@ -108,7 +153,7 @@ class Producer:
         return short_hash(payload, key, sorted(headers.items()), chunks)
 
     def _block(self, number: int) -> bytes:
-        return _FINGERPRINTS + pack_u64(number // _BLOCK) + self._id
+        return _block_of(self._id, number)
 
     def _get(self, name: bytes) -> tuple[Any, ...]:
         row = self._draft.get(self._key(name)) or self._draft.get(self._key(name, days_ago=1))

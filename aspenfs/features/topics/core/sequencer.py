@@ -281,6 +281,7 @@ class Sequencer:
             knows_queues=self._store.level >= levels.QUEUES,
             may_park=self.may_park(),
             knows_job_times=self._store.level >= levels.JOB_TIMES,
+            shares_jobs=self._store.level >= levels.SHARED_JOBS or self._store.is_only_member,
         )
         replies = []
         for envelope in envelopes:
