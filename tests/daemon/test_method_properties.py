@@ -33,7 +33,8 @@ UNAUDITED = {
     "locks": "timeout",
     "snapshot": "diff",
     "topic": (
-        "ack download extend groups heartbeat jobs join leave nack publish read receive report_gap upload"
+        "ack download extend groups heartbeat jobs join leave nack next_jobs publish read receive report_gap "
+        "upload"
     ),
 }
 

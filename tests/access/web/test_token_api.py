@@ -228,7 +228,9 @@ async def test_a_queue_takes_delays_and_reasons_and_no_other_job_under_a_used_nu
         assert (await ask("topics/q/publish", batch))[0] == status
         assert (await ask(PUBLISH, batch))[0] == status
     figures = {"timeout_ms": 30_000, "lag": 2, "queue": True}
-    assert await ask("topics/q/groups/g/receive", {"limit": 0}) == (200, {"messages": [], **figures})
+    status, answer = await ask("topics/q/groups/g/receive", {"limit": 0})
+    assert answer.pop("next_jobs")["ends"] == [2, 0]
+    assert (status, answer) == (200, {"messages": [], **figures})
     [job] = (await ask("topics/q/groups/g/receive", {"limit": 2}))[1]["messages"]
     assert (await ask("topics/q/groups/g/nack", {"ids": [job["id"]], "reason": ["no text"]}))[0] == 400
     await ask("topics/q/groups/g/nack", {"ids": [job["id"]], "reason": "no such customer"})

@@ -441,6 +441,7 @@ def test_topics_follow_their_lists_and_administration_is_closed(mount):
             (user, "topic.read", {"topic": "jobs", "offsets": [0]}),
             (user, "topic.receive", {"topic": "jobs", "group": "g"}),
             (user, "topic.jobs", {"topic": "jobs", "group": "g"}),
+            (user, "topic.next_jobs", {"topic": "jobs", "group": "g"}),
             *(
                 (member, name, {})
                 for name in (

@@ -17,7 +17,7 @@ refused batch gets `Stale` if it is sent again after a later one.
         answer  what the commands print with `--json`; as items for the last two
     topic.publish
         params  messages: [{payload, key, headers, upload}], producer, sequence, delay_ms (queues only)
-        answer  {places: [partition, offset] for each, or nil if an older batch had it; repeated: how many
+        answer  {places: [partition, offset] for each, or nil if another batch had it; repeated: how many
                 were skipped; different: as in `Published`, if it is not 0}
     topic.upload
         params  data (1 MiB, the last part less), upload, offset
@@ -40,6 +40,9 @@ refused batch gets `Stale` if it is sent again after a later one.
         params  group, limit (0: all), failing, payload
         answer  items: {job, key, state, attempts, due_in_ms, behind, reason, time_ns, running_ms}, with
                 payload and upload if `payload` is set; then {more}
+    topic.next_jobs
+        params  group
+        answer  `NextJobs`
     topic.retry, topic.drop
         params  group, job
     topic.retry_all
@@ -81,6 +84,7 @@ from aspenfs.features.topics.core.catalog import page
 from aspenfs.features.topics.core.group import Place
 from aspenfs.features.topics.core.job_list import job_page
 from aspenfs.features.topics.core.model import TopicMessage, check_number
+from aspenfs.features.topics.core.next_jobs import next_jobs
 
 
 def _command(
@@ -158,6 +162,10 @@ class _Methods:
                 count += 1
             await trio.lowlevel.checkpoint()
         return {"more": False}
+
+    async def next_jobs(self, topic: str, group: str) -> Any:
+        await self._store.barrier()
+        return next_jobs(self._topics, topic, group, self._topics.now_ms())
 
     async def publish(
         self,
@@ -285,6 +293,7 @@ def topic_commands(topics: Topics) -> Mapping[str, Command]:
         "topic.retry_all": _command(topics.retry_all, slow=True, audited=True),
         "topic.drop": _command(topics.drop, slow=True, audited=True),
         "topic.jobs": _command(methods.jobs, slow=True),
+        "topic.next_jobs": _command(methods.next_jobs),
         "topic.list": _command(methods.all, slow=True),
         "topic.show": _command(methods.show),
         "topic.groups": _command(methods.groups, slow=True),

@@ -6,6 +6,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.control.command import Call, Command, Handler
 from aspenfs.control.shares import Allowance
+from aspenfs.features.topics.core.producers import of_user
 from aspenfs.features.topics.tree.layout import TopicPathKind
 from aspenfs.features.topics.tree.tree import TopicsTree
 from aspenfs.limits import NAME_BYTES_MAX
@@ -18,7 +19,7 @@ _FILES: Final = {
     **dict.fromkeys(("show", "groups"), TopicPathKind.INFO),
     **dict.fromkeys(("publish", "upload"), TopicPathKind.PUBLISH),
     "read": TopicPathKind.STREAM,
-    **dict.fromkeys(("receive", "report_gap", "jobs"), TopicPathKind.RECEIVE),
+    **dict.fromkeys(("receive", "report_gap", "jobs", "next_jobs"), TopicPathKind.RECEIVE),
     **dict.fromkeys(("ack", "join", "heartbeat", "leave"), TopicPathKind.ACK),
     "nack": TopicPathKind.NACK,
     "extend": TopicPathKind.EXTEND,
@@ -47,7 +48,7 @@ def _checked(command: Command, tree: TopicsTree, kind: TopicPathKind, polls: All
                 raise errors.NotFound(f"no topic {topic!r:.40}")
         if type(producer := params.get("producer")) is bytes and producer:
             # Under another's name, a high number would turn that producer's messages into duplicates.
-            params["producer"] = b"uid:%d:%s" % (call.uid, producer)
+            params["producer"] = of_user(call.uid, producer)
         group = "" if kind is TopicPathKind.STREAM else str(params.get("group", ""))[:NAME_BYTES_MAX]
 
         def check() -> None:
