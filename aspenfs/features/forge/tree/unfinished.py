@@ -85,7 +85,7 @@ _Area = TypedDict(
 
 class _Handover(TypedDict):
     inodes: dict[int, _Inode]  # by inode number
-    mounted_repositories: dict[bytes, _Area]  # by repository id
+    areas: dict[bytes, _Area]  # the mounted repositories by id; release 0.10.0 writes and reads this name
     places: list[_DraftName]
     drafts: list[EditorDraftRecord]
     files: list[LocalFileRecord]
@@ -117,7 +117,7 @@ def describe(
     places = [_DraftName(place, _index_in(drafts, draft)) for place, draft in workspace.drafts()]
     handover = _Handover(
         inodes=inodes,
-        mounted_repositories=mounted_descriptions,
+        areas=mounted_descriptions,
         places=places,
         drafts=[draft.describe() for draft in drafts],
         files=[file.describe() for file in files],
@@ -166,7 +166,7 @@ def resume(
     drafts = list(map(EditorDraft.resumed, handover["drafts"]))
     for place, draft_index in handover["places"]:
         workspace.keep_draft(place, drafts[draft_index])
-    for mounted_id, mounted_description in handover["mounted_repositories"].items():
+    for mounted_id, mounted_description in handover["areas"].items():
         with suppress(errors.Stale):  # the repository was deleted during the pause
             _resume_mounted(mounted_of(mounted_id), mounted_description, files)
 
