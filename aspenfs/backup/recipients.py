@@ -5,8 +5,8 @@
 The row is in clear, so sealed members can use it, and it outlasts every member and a restore. Continuous
 backups follow it. An existing schedule never does: its key changes only on its own host.
 
-Up to release 0.7.0 only the hosts knew their keys, and they are upgraded in any order. So each member offers
-what its files have, and an offer replaces only recipients of a weaker origin.
+Each member offers what its files have, since a state of release 0.7.0 or earlier lacks the row. An offer
+replaces only recipients of a weaker origin.
 """
 
 from collections.abc import Sequence

@@ -103,7 +103,7 @@ def continuous(
     with failures():
         params = _start_params(url, period_s, recipients, recipient_files)
         with settings.client() as client:
-            _require_support(client)
+            _require_member(client)
             request = 0  # the number of the run that this command has requested, if any
             if has_settings:
                 request = _start(client, {**params, "every_s": every_s})
@@ -147,12 +147,11 @@ def _start_params(
     return params
 
 
-def _require_support(client: ControlClient) -> None:
+def _require_member(client: ControlClient) -> None:
     try:
         client.call("backup.continuous")
     except errors.NotSupported:
-        cause = "the daemon on this host runs a release before 0.9.0, or is a client"
-        raise Failure(cause, advice="run `aspen restart` after the upgrade, or use a member") from None
+        raise Failure("the daemon on this host is a client", advice="run the command on a member") from None
 
 
 def _start(client: ControlClient, params: Mapping[str, Any]) -> int:
@@ -180,8 +179,7 @@ def _leaving_warning(left: Mapping[str, str], endpoint: str) -> str:
 
 def _read_back(client: ControlClient) -> None:
     """Warns of each request of a restore that fails on the newest point."""
-    # The daemon may still run 0.9.0, or somebody has turned the backups off meanwhile.
-    with suppress(errors.NotSupported, errors.NotFound):
+    with suppress(errors.NotFound):  # somebody has turned the backups off meanwhile
         for warning in client.call("backup.continuous.read_back").result:
             backup.warn(warning)
 
@@ -200,7 +198,7 @@ def _lock_warnings(lock: Mapping[str, Any]) -> Iterator[str]:
             f"the bucket's Object Lock retention is {lock['days']} days, but a restore point needs objects "
             f"that are up to {_LOCK_DAYS} days old; raise its default retention"
         )
-    if lock.get("mode", "").upper() == "GOVERNANCE":  # a daemon of 0.9.0 names no mode
+    if lock.get("mode", "").upper() == "GOVERNANCE":
         yield (
             "the bucket's Object Lock is in governance mode, so credentials with s3:* or "
             "s3:BypassGovernanceRetention can still destroy the backups; change its default retention to "

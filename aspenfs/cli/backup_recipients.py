@@ -5,7 +5,6 @@ from contextlib import suppress
 import click
 
 from aspenfs import errors
-from aspenfs.backup import schedule
 from aspenfs.cli.bucket_login import has_continuous_backups
 from aspenfs.client.connection import ControlClient
 from aspenfs.console.options import GlobalOptions
@@ -14,20 +13,14 @@ from aspenfs.console.options import GlobalOptions
 def read(settings: GlobalOptions, *, stale: bool = False) -> list[str]:
     """Returns the recipients for a new schedule. Without `stale` it needs a quorum."""
     with settings.client() as client:
-        try:
-            return list(client.call("backup.recipients", stale=stale).result)
-        except errors.NotSupported:  # the daemon still runs release 0.7.0 or older
-            return schedule.recipients_of(settings.directory.path, None)
+        return list(client.call("backup.recipients", stale=stale).result)
 
 
 def replace(settings: GlobalOptions, recipients: list[str]) -> None:
     """Makes these the cluster's recipients, and says so if it had others."""
     former = read(settings)
     with settings.client() as client:
-        try:
-            client.call("backup.recipients", recipients=",".join(recipients))
-        except errors.NotSupported:  # an older daemon; its successor offers the schedule's recipients
-            return
+        client.call("backup.recipients", recipients=",".join(recipients))
         if former not in ([], recipients):
             announce(client, recipients, uploads_all=has_continuous_backups(client))
 
@@ -41,7 +34,7 @@ def announce(client: ControlClient, recipients: list[str], *, uploads_all: bool)
             "restore points keep their parts until they expire, so the bucket holds it twice for 14 days",
             err=True,
         )
-    # Hosts that join with release 0.7.0 read the sealed copy. The next ticket updates it too.
+    # `aspen join` reads the sealed copy when it sets a host up. The next ticket updates it too.
     with suppress(errors.AspenError):
         if client.call("setup.shared").result:
             client.call("setup.shared", backup_recipients=recipients)

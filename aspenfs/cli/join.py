@@ -399,7 +399,7 @@ class _MountMonitor:
                 mount.ExitCode.MOUNT_FAILED,
                 f"no leader has reached this host in {_UNREACHED_S:g} s: the daemon was stopped. The other "
                 f"members try to reach it at {where}; if its address is different, mount it with -o "
-                "advertise=HOST:PORT; behind NAT it needs members with a release after 0.2.0; otherwise "
+                "advertise=HOST:PORT; otherwise "
                 "check the firewall, and run aspen status on another member",
             )
 

@@ -1,7 +1,7 @@
 """`aspen status --wait`: waits until the cluster is ready for the next change of a member.
 
-The status alone cannot tell that. Its warning `chunks_behind` comes some seconds late, and members of
-releases up to 0.7.0 never raise it. So each voter has to confirm that it has all files.
+The status alone cannot tell that. Its warning `chunks_behind` comes some seconds late. So each voter has
+to confirm that it has all files.
 """
 
 import time
@@ -46,7 +46,7 @@ def _find_obstacle(settings: GlobalOptions) -> str:
     except (errors.Unreachable, errors.ClusterError) as error:  # it may be starting, or fetching a state
         return str(error)
     except errors.NotSupported as error:
-        advice = "run it on a member, whose daemon has release 0.8.0 or later"
+        advice = "run it on a member"
         raise Failure("this daemon cannot check the voters for --wait", advice=advice) from error
     causes = [problem["cause"] for problem in [*status["problems"], *incomplete]]
     # The warning outlasts the copying by a moment, and the status that follows should not show it.

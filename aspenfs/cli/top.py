@@ -155,8 +155,7 @@ def _screen(report: Mapping[str, Any], rows_max: int | None = None) -> list[str]
         ]
 
     def busy(row: Mapping[str, Any]) -> str:
-        wait_s = row.get("wait_seconds", 0)  # an earlier release's daemon sends none
-        return f"{(row['seconds'] - wait_s) / seconds:.0%}"
+        return f"{(row['seconds'] - row['wait_seconds']) / seconds:.0%}"
 
     callers = [
         (*_caller(row), *rates(row), busy(row), " ".join(row["groups"]))
@@ -190,7 +189,7 @@ def _caller(row: Mapping[str, Any]) -> Row:
     name = row["address"] or row["command"] or ("?" if row["pid"] else "(kernel, or another container)")
     if row["address"] and row["command"] and not row["pid"]:  # a client mount, or a person over SSH
         name = f"{row['command']}@{name}"
-    if token_name := row.get("token_name"):  # an earlier release's daemon sends none
+    if token_name := row.get("token_name"):
         place = row["address"] or row["command"]
         name = f"token {token_name}@{place}" if place else f"token {token_name}"
     if children := row.get("children"):

@@ -312,8 +312,7 @@ class Topic:
 
         Without a delay, a queue applies its backoff. The job keeps the first 256 bytes of `reason`.
         """
-        given = {"reason": reason} if reason else {}  # release 0.9.0 refuses the field
-        return self._decide("nack", message, delay_ms=round(delay_s * 1000), **given)
+        return self._decide("nack", message, delay_ms=round(delay_s * 1000), reason=reason)
 
     def _decide(self, verdict: str, message: Message, **params: Any) -> bool:
         if not message.group:

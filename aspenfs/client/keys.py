@@ -124,7 +124,7 @@ def delete_in_steps(write: Callable[..., ControlResponse], prefix: bytes) -> Ite
     more = True
     while more:
         result = write("kv.delete_range", start=start, end=prefix_end(prefix)).result
-        start = result.get("next", start)  # a daemon of release 0.1.0 has no `next`
+        start = result["next"]
         more = result["more"]
         yield result["deleted"]
 

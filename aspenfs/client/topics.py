@@ -73,7 +73,7 @@ class TopicClient:
         repetition by `producer` and `sequence`.
         """
         wire = list(map(self._uploaded, messages))
-        delay = {"delay_ms": delay_ms} if delay_ms else {}  # release 0.9.0 refuses the field
+        delay = {"delay_ms": delay_ms} if delay_ms else {}  # the field rules out the daemon's quick path
         return self.call("publish", messages=wire, producer=producer, sequence=sequence, **delay).result
 
     def _uploaded(self, message: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -209,7 +209,7 @@ class GroupConsumer:
         self.held = []
 
     def note_gap(self, link: TopicClient) -> None:
-        with suppress(errors.NotSupported):  # by a daemon with release 0.2.0, or by a login
+        with suppress(errors.NotSupported):  # by a login
             self._note_removed(link, link.call("report_gap", group=self._group).result)
 
     def _note_removed(self, link: TopicClient, count: int) -> None:

@@ -91,7 +91,6 @@ class RollbackReport:
         source = outcome["source"]
         time_ns = outcome["source_ns"]
         self._counts[action] += 1
-        # A daemon of release 0.6.0 sends neither field.
         reopen = list(outcome.get("reopen", ()))
         finish = [for_this_node(outcome["finish"])] if outcome.get("finish") else []
         self._reopen += reopen
@@ -99,7 +98,7 @@ class RollbackReport:
         self._remove = outcome.get("remove") or self._remove
         discarded = [
             {"writer": change["writer"], "command": change["command"] and for_this_node(change["command"])}
-            for change in outcome.get("discarded", ())  # a daemon of release 0.8.0 sends none
+            for change in outcome.get("discarded", ())
         ]
         if self._as_json:
             print_json(

@@ -137,7 +137,7 @@ class ClusterAcl:
                         return
                     await trio.sleep(_ASK_AGAIN_S)
                     continue
-                except errors.AspenError:  # an older release
+                except errors.AspenError:  # it cannot tell
                     answer = False
                 answers.append(answer is True)
                 # One yes is enough. Otherwise a majority must have answered, counting this node.

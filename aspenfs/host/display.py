@@ -12,7 +12,7 @@ def utc(time_ns: int) -> str:
 
 
 def member_for_display(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Converts a row of `member_rows` to its public JSON form. Accepts rows from older daemons."""
+    """Converts a row of `member_rows` to its public JSON form."""
     since_ns = row["since_ns"]
     fields = {name: row[name] for name in ("name", "id", "role", "state", "lag")}
     since = utc(since_ns) if since_ns else None

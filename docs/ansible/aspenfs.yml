@@ -173,9 +173,7 @@
         - name: Wait until each voter has all files
           ansible.builtin.shell: if aspen status; then aspen status --wait 1h; fi
           delegate_to: "{{ aspen_members[0] }}"
-          register: waited
           changed_when: false
-          failed_when: waited.rc not in [0, 2]  # releases up to 0.7.0 have no --wait, and exit with 2
 
         - name: Create a ticket
           ansible.builtin.command: aspen ticket create --setup --json

@@ -44,6 +44,9 @@ class Host:
     async def done(self, call):
         self.reported.append(call.params["created_ns"])
 
+    async def recipients(self, call):
+        return schedule.recipients_of(self.state, None)
+
     def __call__(self, line, code=0):
         done = CliRunner().invoke(aspen, f"--state-dir {self.state} backup schedule {line}")
         assert done.exit_code == code, (done.output, done.exception)
@@ -58,7 +61,8 @@ def host(tmp_path, whole):
     """It keeps two backups, and has one of the day 1."""
     with short_directory() as state:
         host = Host(state, tmp_path, whole)
-        with Daemon(state / "ctl.sock", extra={"backup": host.send, "backup.done": host.done}):
+        methods = {"backup": host.send, "backup.done": host.done, "backup.recipients": host.recipients}
+        with Daemon(state / "ctl.sock", extra=methods):
             (first,) = json.loads(host(f"{host.folder} --no-timer --keep 2 --json"))["backups"]
             Path(first).rename(host.folder / OLD.format(1))
             yield host

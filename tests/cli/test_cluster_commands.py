@@ -50,6 +50,10 @@ class Answers:
                 "state.compare",
             )
         }
+        self.handlers |= dict.fromkeys(("chunks.check", "secrets.check", "secrets.leftovers"), self._clean)
+
+    async def _clean(self, call: Call) -> Any:
+        return {}
 
     def _handler(self, method: str) -> Any:
         async def answer(call: Call) -> Any:

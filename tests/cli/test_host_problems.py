@@ -26,7 +26,7 @@ from aspenfs.features.forge.cli import remotes
 from aspenfs.features.forge.core.remotes import read_listing
 from aspenfs.features.secrets.cli import editor, sops_files
 from aspenfs.fuse import mounts
-from aspenfs.host import disk, identity, paths
+from aspenfs.host import identity, paths
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemEntropy
 from tests.support.control.calling import REFUSED, Aspen
@@ -141,14 +141,10 @@ def test_status_tells_a_stopped_daemon_from_a_silent_one(tmp_path: Path) -> None
     )
 
 
-def test_status_reports_a_hung_mount_and_a_nearly_full_disk(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_status_reports_a_hung_mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mounts, "probe", lambda _, timeout_s: mounts.MountState.HUNG)
-    replace_os(monkeypatch, disk, statvfs=lambda _: SimpleNamespace(f_bavail=1, f_blocks=999, f_frsize=512))
-    hung, full = status._seen_from_outside(StateDirectory(tmp_path), {"mountpoint": "/m"})
+    (hung,) = status._seen_from_outside(StateDirectory(tmp_path), {"mountpoint": "/m"})
     assert "umount -l /m" in hung.advice
-    assert "nearly full" in full.cause
 
 
 @pytest.fixture

@@ -21,7 +21,8 @@ from tests.cli.inputs import TICKET
 from tests.support.control.calling import REFUSED, USAGE, Aspen
 from tests.support.control.controlled import Daemon, short_directory
 
-HOOK = {"name": "h", "handler": "exec", "state": "failing", "node": "n1", "delivered": 0, "failed": 1,
+HOOK = {"standbys": [], "no_standbys": {},
+        "name": "h", "handler": "exec", "state": "failing", "node": "n1", "delivered": 0, "failed": 1,
         "dead": 0, "refusals": {}, "error": "exit code 3"}  # fmt: skip
 
 

@@ -28,7 +28,7 @@ def path() -> Iterator[Path]:
     [
         ([{"hello": "another program"}], REFUSED, "is not an aspen daemon"),
         (
-            [failed(0, errors.AccessDenied("only root and uid 7, which runs the daemon"))],
+            [failed(0, errors.AccessDenied("only root and uid 7").because(errors.Reason.NOT_OWNER))],
             REFUSED,
             "with sudo",
         ),

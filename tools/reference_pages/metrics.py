@@ -45,8 +45,7 @@ _NOTES = {
 
         A member checks whether it could be a standby when the hook changes, when the member is sealed or
         unsealed, every five minutes, and 15 seconds after a refusal. For a webhook or a forward, the check
-        reads the hook's secret, so it appears in the audit trail. A member with release 0.2.0 always counts
-        as a standby, and reports no lag.""",
+        reads the hook's secret, so it appears in the audit trail.""",
     "client mounts": """Each member counts its own clients. A client serves no metrics, but has its figures in
         `aspen status --json`.""",
     "the control socket and HTTP": "The label `address` is `unix` or `tcp`. See also [limits](limits.md).",

@@ -26,7 +26,7 @@ def _of_node(settings: GlobalOptions, *, with_urls: bool = False) -> _Places:
     try:
         with for_users.client() as client:
             places: _Places = client.call("setup.places", with_urls=with_urls).result
-    except errors.AspenError:  # there is no daemon, or one of release 0.7.0
+    except errors.AspenError:  # there is no daemon, or it is a client
         return {"cluster_id": "", "mountpoint": "", "urls": []}
     return places
 

@@ -1,7 +1,7 @@
 """The answers that commands get, which have the same shape by the control socket and by a login."""
 
 from collections.abc import Sequence
-from typing import Any, NotRequired, TypedDict
+from typing import Any, TypedDict
 
 
 class SecretsAnswer(TypedDict):
@@ -23,9 +23,9 @@ class ResolvedName(TypedDict):
 
     name: str
     id: str
-    linked_person: NotRequired[LinkedPerson | None]  # releases up to 0.7.0 do not send it
-    is_linked: NotRequired[bool]  # releases up to 0.9.0 send neither this nor the next
-    has_logins: NotRequired[bool]
+    linked_person: LinkedPerson | None
+    is_linked: bool
+    has_logins: bool
     is_deleted: bool
     uid: int | None
     account: str

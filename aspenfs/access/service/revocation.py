@@ -34,7 +34,6 @@ identity.sign-out, identity.preview-sign-out
     params  name; accessor, to sign out only that login
     result  {name, ended, ended_with, stays, notes}: see `sign_out.py`
 
-Each form is a method of its own, since an older daemon would ignore a parameter and revoke everything.
 `METHODS` also has those of `invitations.py`, `link_preview.py` and `removal.py`.
 """
 

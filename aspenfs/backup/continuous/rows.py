@@ -4,8 +4,7 @@
     c/backup-bucket-run    msgpack map, see `RunRecord`; the working member writes it
     c/backup-bucket-left   msgpack map with those two maps, see `LeftTarget`; written with a change of target
 
-They contain no credentials, which stay on each host (`chunks/bucket/logins.py`). Releases before 0.9.0 carry
-the rows along and ignore them, so they need no feature level.
+They contain no credentials, which stay on each host (`chunks/bucket/logins.py`).
 """
 
 from typing import Any, Final, NamedTuple
@@ -56,7 +55,7 @@ class RunRecord(NamedTuple):
     lost_objects: int = 0  # that listings have missed, until an operator or expiry ends the warning
     lost_s: int = 0  # the time of the newest point that may lack them
     may_delete: bool = True  # as far as the last expiry has found
-    recent_points: int = 0  # see `expiry.count_recent_points`; a member with 0.9.0 drops it
+    recent_points: int = 0  # see `expiry.count_recent_points`
 
 
 class LeftTarget(NamedTuple):

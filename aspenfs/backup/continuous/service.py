@@ -200,7 +200,7 @@ class ContinuousBackups:
             self._succeeded_s = now_s
         try:
             progress = await self._peers.request(record.node, PROGRESS, None, timeout_s=_WATCH_S)
-        except errors.AspenError:  # it is gone, has no usable state, or runs an older release again
+        except errors.AspenError:  # it is gone, or has no usable state
             return now_s - self._answered_s >= min(_TAKE_OVER_S, every_s)
         self._answered_s = now_s
         # It may be the only one whose credentials are too weak. But a run under way may yet succeed: the
@@ -239,10 +239,8 @@ class ContinuousBackups:
             return "it is unreachable; check it when it is back"
         try:
             return str(await self._peers.request(node, ACCESS, None, timeout_s=3 * ANSWER_S))
-        except errors.ClusterError as error:
-            return f"it does not answer ({error}); upgrade it if it runs a release before 0.9.0"
-        except errors.AspenError:
-            return "it runs a release before 0.9.0; upgrade it"
+        except errors.AspenError as error:
+            return f"it does not answer ({error})"
 
     async def _answer_progress(self, sender: int, body: object) -> RunProgress | None:
         if self._assignment() is None:  # for example, its state is being replaced

@@ -79,7 +79,7 @@ class Reach:
         for voter in voters:
             # The voter's view decides, because one that lags refuses a member that it does not know yet.
             lacks_link = self._is_disconnected(voter, node, for_s) and (is_hidden or voter in self._running)
-            # A voter of release 0.2.0 reports no links. It only dials, so it cannot reach a hidden node.
+            # A voter that has not reported its links may be unable to reach a hidden node.
             if lacks_link or (is_hidden and voter not in self._views):
                 return f"it has no connection with the voter {name(voter)}"
         if is_hidden and len(voters) % 2:

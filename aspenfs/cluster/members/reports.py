@@ -6,13 +6,10 @@ problems (`daemon/status/health_checks.py`), deciding which clock is wrong (`wal
     member.report   nil   ->   map {time_ns: wall clock, problems: array of (cause, advice),
                                     reached: array of (node id, HOST:PORT), release,
                                     links: array of (node id, state),
-                                    conditions: array of `Condition`}
+                                    conditions: array of `Condition`, failing, free_bytes}
 
-A link's state is "connected", "hidden", or the seconds for which it is missed. Release 0.2.0 sends no links.
-Releases up to 0.5.0 send no conditions, and read only `problems`.
-From 0.6.0 on the map also has `failing`, the names of the failing checks of `host/serving.py`.
-From 0.9.0 on it has `free_bytes`, the free space of the member's disk.
-A node of release 0.1.0 does not support this request, and so has no report.
+A link's state is "connected", "hidden", or the seconds for which it is missed. `failing` has the names of the
+failing checks of `host/serving.py`, and `free_bytes` is the free space of the member's disk.
 """
 
 import logging
@@ -64,7 +61,7 @@ class MemberReport(NamedTuple):
     ahead_ns: int  # how far its wall clock is ahead of this node's, to within about a second
     release: str = ""  # the version that it runs; empty if not reported
     links: LinkStates | None = None
-    conditions: Sequence[Condition] | None = None
+    conditions: Sequence[Condition] = ()
     failing: Sequence[str] | None = None
     free_bytes: int | None = None
 
@@ -208,10 +205,10 @@ def _bounded(text: str) -> str:
     return text.encode(errors="replace")[:REPORT_PROBLEM_BYTES_MAX].decode(errors="ignore")
 
 
-def _parse_conditions(report: Mapping[str, Any]) -> list[Condition] | None:
+def _parse_conditions(report: Mapping[str, Any]) -> list[Condition]:
     """Returns the well-formed conditions of a report. A later release may append fields to each."""
     if type(rows := report.get("conditions")) is not tuple:
-        return None
+        return []
     known = (row[: len(_CONDITION_TYPES)] for row in rows[:_CONDITIONS_MAX] if type(row) is tuple)
     return [Condition(*row) for row in known if [*map(type, row)] == _CONDITION_TYPES]
 

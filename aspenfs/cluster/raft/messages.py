@@ -26,8 +26,7 @@ here: handling a message (`node.py`), framing and links (`cluster/peers/`). Name
 
 The term of a PRE_VOTE, and of its grant, is the one that would follow; that of a refusal the refuser's own.
 
-A leader of release 0.1.0 may request HELD, an answer before the sync, by the context of an APP. This release
-ignores the request, and that leader takes the APP_RESP in its place. The number stays reserved.
+The number of HELD, an answer that only release 0.1.0 has sent, stays reserved.
 """
 
 from collections.abc import Callable, Sequence

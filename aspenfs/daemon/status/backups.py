@@ -289,7 +289,7 @@ class BackupStatus:
         """Exchanges the time of the last backup with all connected members."""
 
         async def ask(node: int) -> None:
-            with suppress(errors.AspenError):  # it is gone, or has an older release
+            with suppress(errors.AspenError):  # it is gone
                 await self._note(await self._peers.request(node, KIND, self._last_ns, timeout_s=_ANSWER_S))
 
         async with trio.open_nursery() as nursery:

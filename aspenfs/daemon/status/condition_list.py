@@ -5,7 +5,7 @@ the other members report about themselves. Nothing is stored, so the list needs 
 """
 
 import json
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -77,8 +77,6 @@ class ConditionList:
         self._name = name
         self._checks = checks
         self._starts = ConditionStarts(time_ns)
-        # By node, for members of older releases, which report their problems without a start.
-        self._of_older = defaultdict[int, ConditionStarts](lambda: ConditionStarts(time_ns))
         self._observed: Sequence[tuple[str, str]] = ()
         self.latest: Sequence[Condition] = ()  # of the last `update`, which runs twice a second
 
@@ -96,12 +94,9 @@ class ConditionList:
         self._observed = observed
         reported: list[Condition] = []
         for node, report in reports.items():
-            if report.conditions is None:
-                reported += self._of_older[node].date(report.problems, node, self._name)
-            else:
-                # Each member finds a condition with the node 0 by itself, so only its start is of use.
-                self._starts.adopt(condition for condition in report.conditions if not condition.node)
-                reported += (condition for condition in report.conditions if condition.node == node)
+            # Each member finds a condition with the node 0 by itself, so only its start is of use.
+            self._starts.adopt(condition for condition in report.conditions if not condition.node)
+            reported += (condition for condition in report.conditions if condition.node == node)
         # A member's report about itself replaces what this node has observed of it under the same name.
         first_hand = {(condition.name, condition.member) for condition in reported}
         own_conditions = [

@@ -74,7 +74,7 @@ class MemberFigures:
         by_node = {self._node: await self._answer(self._node, None)}
 
         async def ask(node: int) -> None:
-            with suppress(errors.AspenError):  # it is gone, or has an older release
+            with suppress(errors.AspenError):  # it is gone
                 by_node[node] = await self._peers.request(node, KIND, None, timeout_s=_ANSWER_S)
 
         async with trio.open_nursery() as nursery:

@@ -61,8 +61,9 @@ def test_a_lost_change_is_not_repeated_and_another_cluster_gets_no_token(member,
     assert seen == (["POST", "GET"], [], ["GET", "GET", "POST"])
 
 
-def test_a_member_that_lacks_a_command_is_suspected_of_an_older_release(member):
-    login = saved_logins.SavedLogin(member("ours")[0], token="t")
+def test_a_member_that_lacks_a_command_is_suspected_of_an_older_release(monkeypatch):
+    monkeypatch.setattr(remote, "send", Mock(side_effect=Failure("no such method", reason="no_route")))
+    login = saved_logins.SavedLogin("https://member.example", token="t")
     with pytest.raises(Failure) as refused:
         requests.post(Mock(timeout_s=60), login, 60, "identity.resolve", {})
     assert "older release" in refused.value.advice

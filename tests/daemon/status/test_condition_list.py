@@ -5,27 +5,15 @@ from unittest.mock import Mock
 import msgpack
 import trio
 
-from aspenfs.cluster.members.reports import MemberReport
-from aspenfs.daemon.status.condition_list import ConditionList, status_fields
 from aspenfs.daemon.status.health_checks import PacedCheck
 from aspenfs.events.core.cluster_events import ObservedCluster, ObservedMember
 from aspenfs.events.core.condition_events import SETTLE_NS, ConditionLog
 from aspenfs.host import conditions
-from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine import journal
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import put
 from tests.support.trio_loop import in_trio
-
-
-def test_a_problem_of_an_older_member_stays_a_problem_and_keeps_its_start():
-    known = ConditionList(1, "n{}".format, tuple, Mock(side_effect=range(9)))
-    reports = {2: MemberReport((ClusterProblem("it is full", "free it"),), 0)}
-    assert known.update([], reports) == known.update([], reports)
-    assert status_fields(known.latest, 1)["problems"] == [
-        {"cause": "n2: it is full", "advice": "on n2: free it"}
-    ]
 
 
 def test_a_check_that_fails_is_a_condition_and_is_logged_once(caplog):

@@ -17,7 +17,7 @@ def find_gaps(evidence: Evidence, holder: JSON, findings: Findings) -> None:
     `holder` is the answer of `access.show`, whose rules are the same for a disabled person.
     """
     result = evidence.result
-    findings.gaps += result.get("gaps", ["this member has an older release, which does not list the gaps"])
+    findings.gaps += result["gaps"]
     findings.gaps += (f"{member} does not answer" for member in result["missing"])
     findings.notes += (note for note in result["notes"] if note not in findings.gaps)
     # A login that outlasts its entity takes over the name, and has none of the person's records.

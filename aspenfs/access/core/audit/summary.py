@@ -63,6 +63,6 @@ def value_text(value: object) -> str:
 
 
 def looks_back(result: Mapping[str, Any]) -> str:
-    """Returns the sentence that says how far back a search has looked, or nothing for an older daemon."""
+    """Returns the sentence that says how far back a search has looked, or nothing if that is unknown."""
     time = result.get("looks_back_to", "")[:19].replace("T", " ")
     return time and f"this looks back to {time} UTC"

@@ -63,7 +63,7 @@ class Challenge(NamedTuple):
             return SecretsResponse(data={"mfa_request_id": self.id, "url": self.url, "key": self.key})
         method = {"type": "totp", "id": METHOD_ID, "name": METHOD_ID, "uses_passcode": True}
         required = {"mfa_request_id": self.id, "mfa_constraints": {"second-factor": {"any": [method]}}}
-        # Without the policy, `aspen login` of release 0.5.0 would report the empty token as a success.
+        # Without a policy, the empty token could pass for the result of a successful login.
         empty = {"client_token": "", "accessor": "", "policies": ["default"], "lease_duration": 0}
         return SecretsResponse(
             auth={**empty, "renewable": False, "mfa_requirement": required},

@@ -4,8 +4,8 @@
     audit.pull       [trail, Cursor]   ->   Piece
     audit.last_pull  node id           ->   whether this member's replica of that node lacks nothing
 
-The holder pulls, so writing a record involves no other member. Releases up to 0.7.0 refuse these requests,
-and are not copied. The files are described in `replica_files.py`, and their bound in `replica_space.py`.
+The holder pulls, so writing a record involves no other member. The files are described in
+`replica_files.py`, and their bound in `replica_space.py`.
 """
 
 import logging
@@ -86,7 +86,7 @@ class TrailReplication:
             return []
         return [
             f"audit: no current copy of the trail of {', '.join(self._uncopied_names)}; that needs another "
-            "unsealed voter with room for audit_copies, and release 0.8.0 or later on both"
+            "unsealed voter with room for audit_copies"
         ]
 
     def _reachable(self) -> set[int]:

@@ -60,9 +60,7 @@ def _warn_sealed(found: Mapping[str, Any]) -> None:
         )
 
 
-def print_line(
-    made: Mapping[str, Any], export: str, *, quiet: bool, as_json: bool, owner: str | None = None
-) -> None:
+def print_line(made: Mapping[str, Any], export: str, *, quiet: bool, as_json: bool) -> None:
     """Prints the line that mounts an export. `echo` is built into the shell, so ps(1) shows no token."""
     command = f"echo {made['credentials']} | aspen attach /mnt/{export}"
     if as_json:
@@ -91,9 +89,6 @@ def print_line(
             "note: the client works only on this host, since the members have only loopback addresses",
             err=True,
         )
-    if made.get("owner") != owner:  # this comes last, since a rotation has ended the former token
-        advice = f"run `aspen restart`, and then `aspen client rotate {made['client']} --owner {owner}`"
-        raise Failure("this daemon is older than the command, and ignores --owner", advice=advice)
 
 
 @click.group(
@@ -131,7 +126,7 @@ def add(
     """
     with failures(), settings.client() as control:
         added = control.call("client.add", name=export, **line_params(name, ttl_ms, pinned, owner)).result
-    print_line(added, export, quiet=quiet, as_json=as_json, owner=owner)
+    print_line(added, export, quiet=quiet, as_json=as_json)
 
 
 @client.command(epilog=f'With --json: {{"export", {LINE_JSON}}}.\n\n{EXIT_CODES_HELP}')
@@ -164,7 +159,7 @@ def rotate(
     params = line_params(name, ttl_ms, pinned, owner)
     with failures(), settings.client() as control:
         rotated = control.call("client.rotate", overlap_s=overlap_s or 0, **params).result
-    print_line(rotated, rotated["export"], quiet=quiet, as_json=as_json, owner=owner)
+    print_line(rotated, rotated["export"], quiet=quiet, as_json=as_json)
 
 
 def _session_row(session: Mapping[str, Any]) -> tuple[str, ...]:

@@ -153,7 +153,6 @@ class _Request:
         return self._retention()
 
     async def restore(self) -> Any:
-        # The command of release 0.2.0 takes every item for a skipped one, so names are sent on request.
         sends_names = self._bool_param("names")
         is_dry_run = self._bool_param("dry_run")
 

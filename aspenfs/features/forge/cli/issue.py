@@ -84,7 +84,7 @@ def _as_listed(item: Mapping[str, Any]) -> dict[str, Any]:
     shown = {**item, "checks": "", "approvals": ""}
     if item.get("draft") and item["state"] == "open":
         shown["state"] = "draft"
-    if progress := item.get("progress"):  # issues have none, nor have the answers of release 0.6.0
+    if progress := item.get("progress"):  # issues have none
         required = progress["required_approvals"]
         shown["checks"] = progress["checks"]
         shown["approvals"] = f"{progress['approvals']}/{required}" if required else progress["approvals"]
@@ -111,7 +111,7 @@ def patch_facts(patch: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     ref = f"refs/patches/{patch['number']}/head"
     yield "head", f"{patch['head'][:12]} (revision {len(patch['revisions'])}, {ref})"
     for review in patch["reviews"]:
-        yield "review", f"{review['author']}: {review['verdict']}{_remark(review, patch['head'])}"
+        yield "review", f"{review['author']}: {review['verdict']}{_remark(review)}"
     for name in patch.get("requested_reviewers", ()):
         yield "review", f"{name}: requested"
     for check in patch["checks"]:
@@ -122,11 +122,9 @@ def patch_facts(patch: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "merge", "blocked: " + "; ".join(patch["obstacles"]) if patch["obstacles"] else "allowed"
 
 
-def _remark(review: Mapping[str, Any], head: str) -> str:
+def _remark(review: Mapping[str, Any]) -> str:
     """Returns why a review does not count in full, in brackets, or nothing."""
-    # The answers of release 0.8.0 have neither `outdated` nor `note`.
-    is_of_former_head = review["verdict"] == "approve" and review["commit"] != head
-    if review.get("outdated", is_of_former_head):
+    if review["outdated"]:
         return " (outdated)"
     note = review.get("note")
     if review["counts"]:

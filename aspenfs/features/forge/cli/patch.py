@@ -1,7 +1,7 @@
 """`aspen patch` and `aspen review`. The commands for threads are in `threads.py`."""
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import click
@@ -29,14 +29,6 @@ _head = click.option("--head", metavar="COMMIT", help="Do nothing unless this is
 _into = click.option("--into", metavar="BRANCH", help="Do nothing unless this is still the patch's target.")
 
 
-def _require_new_daemon(patch: Mapping[str, Any], consequence: str = "nothing was changed") -> None:
-    """Raises Failure if the answer comes from release 0.3.0, whose control socket ignores unknown fields."""
-    if "draft" not in patch:
-        raise Failure(
-            f"the daemon's release is too old for this request: {consequence}", advice="upgrade the daemon"
-        )
-
-
 @click.command()
 @on_repository
 @click.argument("branch")
@@ -56,14 +48,11 @@ def create(
     item = asking.ask(
         "open_patch", source=branch, target=into, title=title, body=text, draft=draft or None
     ).result
-    if draft:
-        _require_new_daemon(item, f"patch {item['number']} was opened, but not as a draft")
     asking.print(item, str(item["number"]))
 
 
 def _edit(asking: TrackerClient, number: int, **fields: Any) -> None:
     item = asking.ask("edit", number=number, **fields).result
-    _require_new_daemon(item)
     asking.print(item, f"patch {number}: {'a draft' if item['draft'] else 'proposed'} for {item['branch']}")
 
 
@@ -113,8 +102,6 @@ def merge(
     text: str | None,
 ) -> None:
     """Merge a patch into its branch, if the policy allows it."""
-    if into or delete_branch:
-        _require_new_daemon(asking.ask("show", wait_s=GIT_S, number=number).result)
     fields: dict[str, Any] = {"head": head, "target": into, "delete_branch": delete_branch or None}
     item = asking.ask("merge", wait_s=GIT_S, number=number, how=method, message=text, **fields).result
     asking.print(item, f"patch {number}: merged; {item['branch']} is at {item['merged_as'][:12]}")
@@ -182,8 +169,6 @@ def _verdict(verdict: str, summary: str) -> click.Command:
     def command(
         asking: TrackerClient, number: int, head: str | None, into: str | None, text: str | None
     ) -> None:
-        if into:
-            _require_new_daemon(asking.ask("show", wait_s=GIT_S, number=number).result)
         item = asking.ask(
             "review", wait_s=GIT_S, number=number, verdict=verdict, head=head, target=into, text=text
         ).result

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import click
 
-from aspenfs.access.cli.requests import LACKS_METHOD, ask, unless_older
+from aspenfs.access.cli.requests import ask, unless_unavailable
 from aspenfs.access.core.fields import duration_s, show_duration
 from aspenfs.console.amounts import plain_duration
 from aspenfs.console.options import GlobalOptions, json_option
@@ -65,7 +65,7 @@ def token(
     with failures():
         wanted = NamedToken(name, reads, writes, checks, ttl)
         created = None
-    with unless_older(*LACKS_METHOD), failures(), settings.client() as client:
+    with unless_unavailable(), failures(), settings.client() as client:
         created = client.call_once(
             "forge.token", name=name, read=reads, write=writes, checks=checks, ttl=ttl
         ).result

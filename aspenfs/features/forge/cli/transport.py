@@ -18,7 +18,7 @@ def _for_users(settings: GlobalOptions) -> GlobalOptions:
 
 
 def uses_own_node(settings: GlobalOptions) -> bool:
-    """Whether the command goes to a node of the user's own, which may be of an earlier release."""
+    """Whether the command goes to a node of the user's own."""
     with failures():
         return login_in_use(settings) is None and _for_users(settings).socket_path == settings.socket_path
 

@@ -196,7 +196,7 @@ def _declaration(options: Mapping[str, Any]) -> str:
     for field, pattern in _pairs("--where", options["where"], "FIELD=PATTERN, such as subject='*.conf'"):
         where.setdefault(field, []).append(pattern)
     keys = options["secret"]
-    secret = keys[0] if len(keys) == 1 else keys or None  # release 0.2.0 accepts no list
+    secret = keys[0] if len(keys) == 1 else keys or None
     tables = {
         "": {
             "events": options["on"],
@@ -263,8 +263,8 @@ def list_hooks(settings: GlobalOptions, as_json: bool) -> None:
     for listed in hooks:
         for node, cause in sorted(listed["refusals"].items()):
             click.echo(f"{listed['name']} cannot run on {node}: {cause}")
-        if not listed.get("standbys"):  # a daemon of release 0.2.0 sends neither field
-            for node, cause in sorted(listed.get("no_standbys", {}).items()):
+        if not listed["standbys"]:
+            for node, cause in sorted(listed["no_standbys"].items()):
                 click.echo(f"{listed['name']} has no standby on {node}: {cause}")
         if listed["error"]:
             click.echo(f"{listed['name']} failed last time: {listed['error']}")
@@ -380,7 +380,7 @@ def dead(settings: GlobalOptions, name: str, output: bool, as_json: bool) -> Non
 
 
 def _overtaken(letters: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    return [letter for letter in letters if letter.get("overtaken")]  # a daemon of 0.9.0 sends no such field
+    return [letter for letter in letters if letter.get("overtaken")]
 
 
 def _note_overtaken(name: str, letters: Sequence[dict[str, Any]]) -> None:

@@ -54,9 +54,7 @@ class HookOwnership:
         return dict(msgpack.unpackb(record.value)["refusals"]) if record else {}
 
     def waiting_from(self, name: str) -> int:
-        """Returns `HookWorker.waiting_from` as of the owner's last heartbeat. An owner with release 0.2.0
-        does not report it, which gives 0.
-        """
+        """Returns `HookWorker.waiting_from` as of the owner's last heartbeat."""
         record = self._store.get(rows.node_key(self.owner(name)))
         return int(msgpack.unpackb(record.value).get("waiting", {}).get(name, 0)) if record else 0
 

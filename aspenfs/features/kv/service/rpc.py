@@ -124,7 +124,7 @@ def key_range(params: Mapping[str, Any]) -> tuple[bytes, bytes]:
     """Returns the store's range [start, end) for a request. An empty `end` stands for the end of the user
     keys.
     """
-    if "key" in params:  # `aspen kv txn` of release 0.1.0 sends it, and would delete every key there is
+    if "key" in params:  # ignoring it would make the range that of all keys
         raise errors.InvalidArgument("a range must be given by start and end, not by key")
     start, end = param(params, "start", bytes, b""), param(params, "end", bytes, b"")
     return KEYS + start, KEYS + end if end else KEYS_END

@@ -169,15 +169,12 @@ async def _merge(place: RepositoryVisit, item: TrackerItem, who: Principal, form
     """Merges a patch, and then sends the comments that were typed on its page."""
     tracker = place.tracker
     body = form.get("body", "")
-    if unsent.MESSAGE not in form:  # a page of release 0.5.0 has only the message
-        form[unsent.MESSAGE] = form.pop(unsent.BODY, "")
-        body = ""
     await tracker.merge(
         item.number,
         who,
         head=form.get("head", ""),
         method=form.get("method", MERGE),
-        message=form[unsent.MESSAGE],
+        message=form.get(unsent.MESSAGE, ""),
         target=form.get("target"),
         delete_branch="delete_branch" in form,
     )

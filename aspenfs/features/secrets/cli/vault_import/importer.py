@@ -380,7 +380,6 @@ class Importer:
             for part in self._parts(mount.there, path, missing):
                 changed |= send({**request, "data": part})["changed"]
         source_numbers = [int(number) for number in metadata.get("versions") or ()]
-        # An older daemon sends no origins, and keeps all numbers.
         origins = dict(answer.get("origins") or {number: number for number in source_numbers})
         left_behind = "; ".join(filter(None, [left_behind, _note_on_displaced(source_numbers, origins)]))
         # It is a mere copy if no version has the origin 0.
