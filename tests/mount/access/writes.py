@@ -39,7 +39,7 @@ def by_client(person, token, value):
     site = person.site
     with closing(BareClient(site.loop, site.address, site.export._replace(token=token))) as client:
         handle = client.open(client.call("lookup", top("kv/open"), b"written").inode, os.O_WRONLY)
-        client.call("replace", handle, value.encode(), None)
+        client.call("store", handle, 0, ((0, value.encode()),), (None,) * 7, None)
 
 
 def writes(person):

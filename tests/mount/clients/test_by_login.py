@@ -304,7 +304,7 @@ def test_a_ticket_serves_neither_a_colleague_nor_its_holder_without_the_group(te
         with team.ann_out_of_dev():
             assert wait_for(lambda: verdicts(loop, "ann") == ["AccessDenied", "Stale"], DEADLINE_S)
         with pytest.raises(errors.AccessDenied, match=r"release 0\.11\.0"):
-            connect(loop, "ann", abilities=("users",))
+            connect(loop, "ann", abilities=protocol.REQUIRED_ABILITIES)
 
 
 def test_each_end_of_a_login_ends_the_mount_until_the_next_one(team):

@@ -398,7 +398,10 @@ def test_each_call_checks_the_type_of_its_inode_and_the_mode_of_its_handle(
             ]
             assert set(client.verdicts(calls)) == {"NotADirectory"}
         for inode in (directory, *special):
-            assert not {"ok"} & set(client.verdicts([*content_changes(inode), ("open", inode, 900, 0, True)]))
+            calls = [*content_changes(inode), ("open", inode, 900, 0, True)]
+            if tree == TREES[2]:  # there `reopen` gives only a handle for locks, which has no content
+                calls = [call for call in calls if call[0] != "reopen"]
+            assert not {"ok"} & set(client.verdicts(calls))
         assert set(client.verdicts([("readlink", file), ("readlink", directory)])) == {"InvalidArgument"}
         mismatches = [
             ("link", directory, rw, b"new"),
@@ -419,7 +422,7 @@ def test_each_call_checks_the_type_of_its_inode_and_the_mode_of_its_handle(
         calls += [("copy", handle, 0, writer, 9, 1) for handle in (writer, neither, 999)]
         for handle in (reader, neither, 999):
             calls += [(name, handle, 0, b"x", False) for name in ("write", "write_behind")]
-            calls += [("replace", handle, b"x", None), ("check_write", handle), ("resize_draft", handle, 0)]
+            calls += [("check_write", handle), ("resize_draft", handle, 0)]
             calls += [("store", handle, 0, (), (None,) * 7, None), ("check_attributes", handle, (None,) * 7)]
             calls += [("allocate", handle, 0, 0, 99), ("copy", reader, 0, handle, 9, 1)]
         calls += [
@@ -534,7 +537,7 @@ def test_a_client_makes_nothing_privileged(world: World, user: int) -> None:
 
 
 def trusting(world: World, trust: str) -> BareClient:
-    return world.connect(world.export(f"{world.name}-{trust}", trust=trust), abilities=("users",))
+    return world.connect(world.export(f"{world.name}-{trust}", trust=trust))
 
 
 def test_a_named_user_counts_only_as_far_as_the_export_trusts(world: World) -> None:
@@ -549,7 +552,6 @@ def test_a_named_user_counts_only_as_far_as_the_export_trusts(world: World) -> N
 
     none, users, root = (trusting(world, trust) for trust in ("none", "users", "root"))
     assert opened(none, "reopen") == opened(none.act_as(OTHER, OTHER)) == opened(none.act_as(0, 0)) == []
-    assert opened(world.connect(users.credentials), "reopen") == []  # as a client of release 0.3.0
     assert opened(users, "reopen") == ["user", "group"]
     assert opened(users) == opened(root) == opened(users.act_as(0, 0)) == opened(users.act_as(7, 0, 0)) == []
     assert opened(users.act_as(7, 7, OTHER)) == ["group"]
@@ -600,14 +602,20 @@ def test_a_trusted_root_stays_inside_the_export_and_is_nobody_special_in_secrets
 
 
 def test_a_maker_gets_no_file_that_exists_and_counts_only_on_its_client(world: World) -> None:
-    client, rw = world.connect(abilities=("users",)).act_as(7, 8), top(world.path("files"))
+    client, rw = world.connect().act_as(7, 8), top(world.path("files"))
     assert client.verdict("create", rw, b"f", 900, 0o644, os.O_RDWR) == "Stale"
     assert client.call("link", client.find(world.path("files"), "f"), rw, b"second").attr.uid == USER
     assert client.call("mkdir", rw, b"new", 0o700).attr[3:5] == (~7, ~8)
-    for other in (world.connect(), world.connect(world.add_client(), abilities=("users",))):
-        assert other.call("lookup", rw, b"new").attr.uid == USER
+    other = world.connect(world.add_client())
+    assert other.call("lookup", rw, b"new").attr.uid == USER
     os.chown(world.at("files", "rw/new"), OTHER, OTHER)
     assert client.call("lookup", rw, b"new").attr.uid == OTHER
+
+
+def test_a_client_refuses_a_member_that_lacks_a_required_ability(world: World, monkeypatch) -> None:
+    monkeypatch.setattr(protocol, "REQUIRED_ABILITIES", (*protocol.ABILITIES, "of a later release"))
+    with pytest.raises(errors.UpgradeNeeded, match="too old for this client: upgrade the cluster first"):
+        world.connect()
 
 
 # --- secrets and the token ---
@@ -688,7 +696,9 @@ def test_each_read_of_a_secret_is_audited_under_the_name_of_its_client(
     client.content(client.find(path, "f.d/value"))
     handle = client.open(client.find(path, "f"), os.O_RDWR)
     impostor.content(impostor.find(path, "f"))
-    assert world.connect().verdict("reopen", by_ticket(client.find(path, "f")), handle, 0) == "Lost"
+    successor = world.connect()
+    successor.call("reopen", by_ticket(client.find(path, "f")), handle, 0)
+    assert successor.verdict("read", handle, 0, 99) == "Lost"
 
     records = map(json.loads, world.node.aspen("audit", "tail", "-n", "50").splitlines())
     reads = [one["client"] for one in records if one.get("client") and one["version"]][-4:]
@@ -866,7 +876,7 @@ def test_a_frame_that_no_kernel_causes_ends_the_connection(world: World, client:
         b"".join(request("sync", number=number) for number in range(protocol.CALLS_MAX + 1)),
         b"".join(request("read", 1, 0, MIB, number=number) for number in range(9)),
         b"".join(request("copy", 1, 0, 2, 0, 1, number=number) for number in range(protocol.COPIES_MAX + 1)),
-        frames.encode(PeerFrameType.PING, (0,)) * 20_000,
+        frames.encode(PeerFrameType.PING, (0, ())) * 20_000,
         frame(PeerFrameType.REQUEST, b"\x91" * 50_000),
         frame(PeerFrameType.REQUEST, b"\xdd\xff\xff\xff\xff"),
         frames.encode(PeerFrameType.MESSAGES, ()),
@@ -1106,7 +1116,7 @@ class Fuzzer:
                 ("write", handle, offset, data, flag),
                 ("write_behind", handle, offset, data, flag),
                 ("allocate", handle, pick([0, 1, 3, 16, 17, 2]), offset, size),
-                pick([("load", handle), ("check_write", handle), ("replace", handle, b"x", pick([None, 1]))]),
+                pick([("load", handle), ("check_write", handle)]),
                 ("seek", handle, offset, pick([0, os.SEEK_DATA, os.SEEK_HOLE])),
                 ("copy", handle, offset, bits(2), pick(self.SIZES), size),
                 pick([("flush", handle), ("fsync", handle, flag), ("release", handle), ("sync",)]),

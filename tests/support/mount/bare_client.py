@@ -17,7 +17,13 @@ from aspenfs.cluster.peers.tls_stream import Broken, TlsStream
 from aspenfs.control.protocol import decode_error
 from aspenfs.features.client_mounts.core.credentials import ClientCredentials
 from aspenfs.features.client_mounts.core.export import ExportPath
-from aspenfs.features.client_mounts.core.protocol import DATA_BYTES_MAX, ID_BYTES, Attach, Reference
+from aspenfs.features.client_mounts.core.protocol import (
+    DATA_BYTES_MAX,
+    ID_BYTES,
+    REQUIRED_ABILITIES,
+    Attach,
+    Reference,
+)
 from aspenfs.features.client_mounts.service import dial
 from aspenfs.limits import PEER_FRAME_BYTES_MAX
 from aspenfs.vfs.tree import Attr
@@ -83,7 +89,7 @@ class BareClient:
         *,
         id_: bytes = b"",
         reads: bool = True,
-        abilities: tuple[str, ...] = (),
+        abilities: tuple[str, ...] = REQUIRED_ABILITIES,
     ) -> None:
         self._abilities, self._user = abilities, ()
         self._loop, self.credentials, self.id = loop, credentials, id_ or os.urandom(ID_BYTES)
@@ -124,7 +130,7 @@ class BareClient:
     async def _ping(self) -> None:
         while True:
             await trio_pause(0.5)
-            await self._send(frames.encode(PeerFrameType.PING, (0,)))
+            await self._send(frames.encode(PeerFrameType.PING, (0, ())))
 
     async def _send(self, data: bytes) -> None:
         with trio.fail_after(DEADLINE_S), suppress(Broken):

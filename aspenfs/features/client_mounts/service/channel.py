@@ -89,7 +89,6 @@ class ClientChannel(PeerChannel):
         self._backlog = WriteBacklog(session, self.cache)
         # These calls wait to overtake writes. Each has the inodes of those writes.
         self._overtaking: deque[tuple[WireCall, set[int]]] = deque()
-        self._architecture = portable.HOST if "portable" in attach.abilities else None
         # Maps a call's number to its `protocol.weight`, or to None if it waits for a lock. An entry lasts
         # from the call's arrival until its answer.
         self._weights: dict[int, int | None] = {}
@@ -138,7 +137,7 @@ class ClientChannel(PeerChannel):
     def report_write_refusal(self, cause: str) -> None:
         """Tells the client why this member refuses writes, or with "" that it takes them."""
         cause = self._too_old or cause  # an older client's status has no other place for the remedy
-        if cause != self._write_refusal and "write refusals" in self.attach.abilities:
+        if cause != self._write_refusal:
             self._write_refusal = cause
             self.notify((Notice.UNWRITABLE, cause))
 
@@ -190,12 +189,12 @@ class ClientChannel(PeerChannel):
         self._signals += 1
         if self._signals > _SIGNALS_MAX or kind not in (PeerFrameType.PING, PeerFrameType.CANCEL):
             raise errors.ProtocolError("the client has sent an unexpected frame, or too many frames")
-        if kind == PeerFrameType.PING and "confirmations" in self.attach.abilities:
+        if kind == PeerFrameType.PING:
             self._take_ping(*protocol.check_ping(frames.unpack_greeting(payload)))
             return
         (number,) = frames.decode_numbers(payload, 1)
         # Only a wait for a lock can be cancelled, and its weight is None.
-        if kind == PeerFrameType.CANCEL and self._weights.get(number, 0) is None and not self.is_leaving:
+        if self._weights.get(number, 0) is None and not self.is_leaving:
             self._running.setdefault(number, trio.CancelScope()).cancel()
 
     def _take_ping(self, clock_s: float, closed: tuple[int, ...]) -> None:
@@ -220,7 +219,7 @@ class ClientChannel(PeerChannel):
         if weight is None:
             self._lock_waits += 1
         arguments = portable.decode(
-            call.name, call.arguments, self.session.member.clock.time_ns, self._architecture
+            call.name, call.arguments, self.session.member.clock.time_ns, portable.HOST
         )
         if arguments is not call.arguments:
             call = call._replace(arguments=arguments)

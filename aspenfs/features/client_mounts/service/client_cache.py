@@ -340,9 +340,8 @@ class ClientCache:
         self._permissions_changed(0)
 
     def _permissions_changed(self, number: int) -> None:
-        if self._session.names_users:
-            self.permission_notices += 1
-            self.notify((Notice.PERMISSIONS, number, self.permission_notices))
+        self.permission_notices += 1
+        self.notify((Notice.PERMISSIONS, number, self.permission_notices))
 
     def is_removed(self, known: Known) -> bool:
         member = self._session.member

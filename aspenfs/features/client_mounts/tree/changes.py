@@ -8,7 +8,7 @@ from aspenfs.vfs.values.files import O_DRAFT
 WRITES: Final = frozenset({"write", "write_behind"})
 # The callers of `WITH_INODE` need the first entry of the answer. `_CHANGES` has the other changes.
 WITH_INODE: Final = frozenset({"open", "create", "mknod", "mkdir", "symlink", "link", "setattr"})
-_OF_HANDLES: Final = WRITES.union(("allocate", "copy", "replace", "store", "resize_draft"))
+_OF_HANDLES: Final = WRITES.union(("allocate", "copy", "store", "resize_draft"))
 _CHANGES: Final = _OF_HANDLES.union(("unlink", "rmdir", "rename", "setxattr", "removexattr"))
 
 

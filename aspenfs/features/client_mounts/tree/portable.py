@@ -1,4 +1,4 @@
-"""Encodes the arguments that mean something else on another host, for the ability `portable`.
+"""Encodes the arguments that mean something else on another host.
 
 O_TMPFILE has other bits on ARM64 than on x86-64, so flags are sent with those of <asm-generic/fcntl.h>. And
 touch(1) may reach a member late, or from a skewed clock, so "now" is sent as NOW. As in NFS, the member then

@@ -26,7 +26,6 @@ CALLS = {
     **dict.fromkeys(("write", "write_behind"), (1, 0, b"data", False)),
     **dict.fromkeys(("lock", "wait_for_lock", "unlock", "test_lock"), (1, LOCK)),
     **dict.fromkeys(("flush", "release", "discard", "load", "check_write"), (1,)),
-    "replace": (1, b"x", 5),
     "store": (1, 2, ((0, b"x"),), (0o644, 1, 1, 1, 1, 1, 1), 5),
     "check_attributes": (1, (0o644, 1, 1, 1, 1, 1, 1)),
     **dict.fromkeys(("read", "seek"), (1, 0, 3)),

@@ -33,11 +33,6 @@ def _lock(call: ClientCall, handle: int, fields: WireLock) -> tuple[Opened, Tree
     owner, is_flock, is_exclusive, start, end, _ = fields
     if not call.member.has_locks:
         raise errors.NoLocks("the member must be mounted again to share its locks")
-    if opened.path.tree == SECRETS and not call.session.locks_secrets:  # it would keep the old value
-        if not call.session.was_asked_to_upgrade:
-            log.info("clients: client=%s needs an upgrade to lock secrets", call.session.grant.client)
-        call.session.was_asked_to_upgrade = True
-        raise errors.NoLocks("this client needs an upgrade to lock secrets")
     if start > end or (is_flock and (start, end) != (0, END_MAX)):
         raise errors.InvalidArgument("invalid lock range")
     owner = call.session.owner_of(owner)
