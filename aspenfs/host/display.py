@@ -1,14 +1,14 @@
 """Formats the values that both the daemon and the `aspen` command display."""
 
-import time
 from collections.abc import Mapping
 from typing import Any
+
+from aspenfs.rfc3339 import format_time
 
 
 def utc(time_ns: int) -> str:
     """Formats a time as RFC 3339 in UTC, with nanoseconds."""
-    seconds, ns = divmod(time_ns, 1_000_000_000)
-    return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(seconds))}.{ns:09}Z"
+    return format_time(time_ns, decimals=9)
 
 
 def member_for_display(row: Mapping[str, Any]) -> dict[str, Any]:

@@ -7,16 +7,14 @@ Vault's clients may send a number as text, a list as comma-separated text, and a
 import binascii
 import re
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime, timedelta
+from contextlib import suppress
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.durations import VAULT_FORM, parse_duration_s
+from aspenfs.rfc3339 import format_time, parse_time_ns
 
-_TIME: Final = re.compile(
-    r"(\d{4}-\d\d-\d\d[Tt]\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?([zZ]|[+-]\d\d:\d\d)", re.ASCII
-)
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_TIME: Final = re.compile(r"\d{4}-\d\d-\d\d[Tt]\d\d:\d\d:\d\d(\.\d{1,9})?([zZ]|[+-]\d\d:\d\d)", re.ASCII)
 _TRUE: Final = frozenset(("true", "1", "t", "yes", "on"))
 _FALSE: Final = frozenset(("false", "0", "f", "no", "off", ""))
 DURATION_S_MAX: Final = (1 << 63) // 1_000_000_000 - 1  # Go's, 292 years
@@ -128,9 +126,7 @@ def show_time(time_ns: int) -> str:
     """Formats a time as Vault does: RFC 3339 in UTC with nanoseconds. Returns "" for 0, which means never."""
     if not time_ns:
         return ""
-    seconds, rest = divmod(time_ns, 1_000_000_000)
-    shown = datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S")
-    return f"{shown}.{rest:09d}".rstrip("0").rstrip(".") + "Z"
+    return format_time(time_ns, decimals=9).removesuffix("Z").rstrip("0").rstrip(".") + "Z"
 
 
 def time_ns(data: Mapping[str, Any], name: str) -> int:
@@ -138,18 +134,10 @@ def time_ns(data: Mapping[str, Any], name: str) -> int:
     value = data.get(name)
     if value is None or value == "":
         return 0
-    parts = _TIME.fullmatch(value.strip()) if isinstance(value, str) and len(value) < 64 else None
-    if parts is None:
-        raise invalid_field(name, value, "a time, such as 2026-01-31T12:00:00Z")
-    whole_seconds, decimals, zone = parts.groups()
-    offset = "+00:00" if zone in "zZ" else zone
-    try:
-        moment = datetime.fromisoformat(whole_seconds + offset)
-    except ValueError:
-        raise invalid_field(name, value, "a time, such as 2026-01-31T12:00:00Z") from None
-    seconds = (moment - _EPOCH) // timedelta(seconds=1)
-    nanoseconds = int((decimals or "").ljust(9, "0"))
-    return max(seconds * 1_000_000_000 + nanoseconds, 0)  # Go's zero time is in the year 1, and becomes 0
+    if isinstance(value, str) and len(value) < 64 and _TIME.fullmatch(value.strip()):
+        with suppress(ValueError):  # such as a 13th month
+            return max(parse_time_ns(value.strip().upper()), 0)  # Go's zero time is in the year 1
+    raise invalid_field(name, value, "a time, such as 2026-01-31T12:00:00Z")
 
 
 def from_base64(text: str) -> bytes:

@@ -7,7 +7,6 @@ import hashlib
 import hmac
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
 from typing import Any, Final
 
 from aspenfs import errors
@@ -26,6 +25,7 @@ from aspenfs.crypto.sops.values import (
     seal,
     unseal,
 )
+from aspenfs.rfc3339 import format_time
 from aspenfs.seams import Clock, Entropy
 
 # With `mac_only_encrypted`, the MAC's input begins with the SHA-256 of "sops", as in `sops` itself.
@@ -137,7 +137,7 @@ def _encrypted(
                 sealed = known.get(_reuse_key(slot, value))
                 value = sealed or seal(value, key, slot.path, entropy.random_bytes(IV_BYTES))
         values.append(value)
-    modified = datetime.fromtimestamp(clock.time_ns() // 1_000_000_000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    modified = format_time(clock.time_ns())
     signed = metadata.signed(seal(mac.digest(), key, modified, entropy.random_bytes(IV_BYTES)), modified)
     return sheet.render(values, signed.mapping()).encode()
 

@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
+from aspenfs.rfc3339 import format_time
 
 GAP: Final = "gap"
 CHECK_REPORTED: Final = "forge.check.reported"
@@ -100,14 +101,13 @@ class StreamEvent:
         )
 
     def envelope(self) -> dict[str, Any]:
-        time = _EPOCH + timedelta(microseconds=self.time_ns // 1000)
         return {
             "specversion": "1.0",
             "id": self.id,
             "source": self.source,
             "type": self.type,
             "subject": self.subject,
-            "time": time.isoformat(timespec="microseconds").replace("+00:00", "Z"),
+            "time": format_time(self.time_ns, decimals=6),
             "datacontenttype": "application/json",
             "schemaversion": SCHEMA_VERSION,
             "revision": str(self.revision),  # an integer attribute of CloudEvents has 32 bits

@@ -25,8 +25,9 @@ from aspenfs.features.forge.tree.browse.fields import (
     NewCommentField,
     NewIssueField,
 )
-from aspenfs.features.forge.tree.browse.slugs import file_name, slug, timestamp
+from aspenfs.features.forge.tree.browse.slugs import file_name, slug
 from aspenfs.features.forge.tree.nodes import ForgeNode
+from aspenfs.rfc3339 import format_time
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
 
@@ -159,7 +160,7 @@ class ItemDirectory(ItemNode, EditableDirectory):
         stored = self.view.tracker.events(self.number)
         events = (
             {
-                "time": timestamp(event.created_ns),
+                "time": format_time(event.created_ns),
                 "author": event.author,
                 "action": event.action,
                 **event.details,

@@ -27,9 +27,9 @@ from aspenfs.features.forge.tree.browse.revisions import (
     LogsDirectory,
     TagsDirectory,
 )
-from aspenfs.features.forge.tree.browse.slugs import timestamp
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository
 from aspenfs.features.forge.tree.nodes import ForgeNode
+from aspenfs.rfc3339 import format_time
 from aspenfs.vfs.tree import Caller
 
 REFLOG_ENTRIES_MAX: Final = 1_000
@@ -50,7 +50,7 @@ def _reflog(view: BrowseContext) -> ForgeNode:
     async def render() -> bytes:
         lines = []
         for entry in await reflog.read(view.mounted.repository, limit=REFLOG_ENTRIES_MAX):
-            who = (text.encode() for text in (timestamp(entry.time_ns), entry.user, entry.host))
+            who = (text.encode() for text in (format_time(entry.time_ns), entry.user, entry.host))
             lines.append(b"\t".join(column or b"-" for column in (*who, *entry.change)) + b"\n")
         return b"".join(lines)
 

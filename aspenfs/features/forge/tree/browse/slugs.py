@@ -3,7 +3,6 @@ contents.
 """
 
 import re
-from datetime import UTC, datetime
 from typing import Final
 from urllib.parse import unquote
 
@@ -22,7 +21,3 @@ def file_name(text: str) -> bytes:
 
 def from_file_name(name: bytes) -> str:
     return unquote(name.decode(errors="surrogateescape"), errors="surrogateescape")
-
-
-def timestamp(time_ns: int) -> str:
-    return f"{datetime.fromtimestamp(time_ns // 1_000_000_000, UTC):%Y-%m-%dT%H:%M:%SZ}"

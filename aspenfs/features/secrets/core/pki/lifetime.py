@@ -7,6 +7,7 @@ from typing import Any, Final, NamedTuple
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.mounts import LEASE_TTL_S, Tuning
+from aspenfs.rfc3339 import format_time, parse_time_ns
 
 _LAST_S: Final = 253_402_300_799  # RFC 5280 §4.1.2.5: 9999-12-31T23:59:59Z
 
@@ -49,16 +50,15 @@ class Validity(NamedTuple):
 def moment_s(text: str, field: str) -> int:
     """Parses an RFC 3339 time into seconds since the epoch. A time without a zone is taken as UTC."""
     try:
-        moment = datetime.fromisoformat(text.strip())
-        return int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp())
-    except (ValueError, OverflowError):
+        return parse_time_ns(text.strip()) // 10**9
+    except ValueError:
         raise errors.InvalidArgument(
             f"{field}: {text!r:.40} is not a valid time; use the form 2030-01-31T12:00:00Z"
         ) from None
 
 
 def rfc3339(moment: int) -> str:
-    return utc(moment).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return format_time(moment * 10**9)
 
 
 def utc(moment: int) -> datetime:
