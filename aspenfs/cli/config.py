@@ -10,7 +10,7 @@ from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
     Failure,
-    escape_bytes,
+    escape_text,
     failures,
     flush,
     print_bytes,
@@ -62,7 +62,7 @@ def config(settings: GlobalOptions, prefix: str, mountpoint: str | None, as_json
         if as_json:
             print_json(setting)
         else:
-            print_bytes(f"{escape_bytes(line.encode())}\n".encode() for line in _lines(setting))
+            print_bytes(f"{escape_text(line)}\n".encode() for line in _lines(setting))
     flush()
     if missing:
         raise Failure(f"some settings are missing: {'; '.join(missing)}", name="Incomplete")

@@ -17,7 +17,15 @@ from aspenfs.backup import extraction, sealed_secrets
 from aspenfs.backup.sealed_secrets import SealedSecrets
 from aspenfs.backup.verification import Readable
 from aspenfs.cli.backup import progress_callback
-from aspenfs.console.output import Failure, escape_bytes, flush, local_time, print_bytes, print_json
+from aspenfs.console.output import (
+    Failure,
+    escape_bytes,
+    escape_text,
+    flush,
+    local_time,
+    print_bytes,
+    print_json,
+)
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.crypto.age.keys import KEYS_BYTES_MAX
 from aspenfs.features.secrets.cli.shares import ShareInput
@@ -93,7 +101,7 @@ def _print_names(names: list[str], as_json: bool) -> None:
         if as_json:
             print_json({"name": name})
         else:
-            click.echo(escape_bytes(name.encode()))
+            click.echo(escape_text(name))
 
 
 def _write_private(file: Path, value: bytes) -> None:

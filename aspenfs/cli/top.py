@@ -19,7 +19,15 @@ import click
 from aspenfs import errors
 from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import EXIT_CODES_HELP, Failure, escape_bytes, failures, flush, print_json
+from aspenfs.console.output import (
+    EXIT_CODES_HELP,
+    Failure,
+    escape_bytes,
+    escape_text,
+    failures,
+    flush,
+    print_json,
+)
 from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import Row, aligned
 from aspenfs.histogram import BOUNDS_NS
@@ -194,7 +202,7 @@ def _caller(row: Mapping[str, Any]) -> Row:
         name = f"token {token_name}@{place}" if place else f"token {token_name}"
     if children := row.get("children"):
         name += " > " + ",".join(children)
-    return str(row["pid"] or "-"), _user(row["uid"]), escape_bytes(name.encode())
+    return str(row["pid"] or "-"), _user(row["uid"]), escape_text(name)
 
 
 @cache

@@ -10,7 +10,16 @@ import click
 from click.core import ParameterSource
 
 from aspenfs.console.moments import Edge, Moment
-from aspenfs.console.output import Failure, escape_bytes, flush, local_time, print_bytes, print_json, utc
+from aspenfs.console.output import (
+    Failure,
+    escape_bytes,
+    escape_text,
+    flush,
+    local_time,
+    print_bytes,
+    print_json,
+    utc,
+)
 from aspenfs.text import json_bytes
 
 _DRY_VERBS = {"restored": "would restore", "deleted": "would delete"}
@@ -123,14 +132,14 @@ class RollbackReport:
             line = f"{verb} {escape_bytes(outcome['name'])}"
             line += f" from {self._unit} {source}" if source else ""
             line += f" of {local_time(time_ns)}" if time_ns else ""
-            line += f": {escape_bytes(outcome['note'].encode())}" if outcome["note"] else ""
+            line += f": {escape_text(outcome['note'])}" if outcome["note"] else ""
             print_bytes([f"{line}\n".encode()])
         flush()
 
     def name_discarded(self) -> None:
         """Names the other writers whose changes were replaced so far. It must follow a failure too."""
         for writer, commands in self._discarded.items():
-            label = escape_bytes(writer.encode())
+            label = escape_text(writer)
             if self._is_dry_run:
                 click.echo(f"aspen: this would discard changes by {label}", err=True)
                 continue

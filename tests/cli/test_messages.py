@@ -13,7 +13,7 @@ from click.testing import _NamedTextIOWrapper
 from aspenfs import errors
 from aspenfs.cli import backup, bootstrap, bucket_login, check, chunks, join, member
 from aspenfs.client.connection import KeyEvent
-from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.console.output import Failure, escape_bytes, escape_text
 from aspenfs.features.kv.cli import lock, watch
 from aspenfs.host import identity
 from aspenfs.state_machine.memory_store import MemoryStore
@@ -112,6 +112,7 @@ FINDING = {"mended": False, "mendable": True, "part": "files", "where": "/a", "t
         (lambda: check._show([FINDING], {}, False), "unmount, then aspen check --offline --repair"),
         (lambda: watch._print_lines(7, [KeyEvent(b"a\n", None)]), "7 delete a\\n\n"),
         (lambda: print(escape_bytes(b"abcdef", limit=2)), "ab… (6 bytes)"),
+        (lambda: print(escape_text("é\x1b\ud800")), "é\\x1b\\ud800"),
         (lambda: print(member.state_of({"state": "here", "cause": "disk full"})), "here, in trouble"),
     ],
 )

@@ -10,7 +10,7 @@ from aspenfs.access.cli.requests import report
 from aspenfs.access.core.identity.labels import people_labels
 from aspenfs.access.core.policies.folders import extent
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, escape_bytes, print_json
+from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, escape_text, print_json
 from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import print_table
 from aspenfs.host.mount_table import aspen_mounts
@@ -46,7 +46,7 @@ def _ask(settings: GlobalOptions, method: str, as_json: bool, **params: str) -> 
         print_json(answer)
     else:
         for note in answer["notes"]:
-            click.echo(f"aspen: {escape_bytes(note.encode())}", err=True)
+            click.echo(f"aspen: {escape_text(note)}", err=True)
     return answer
 
 
@@ -62,7 +62,7 @@ def _resolved(path: str) -> str:
 
 def _table(head: str, rows: Iterable[Sequence[str]], empty: str) -> None:
     # People choose the names of their keys and tokens, which must not control the terminal.
-    print_table(head.split(), [[escape_bytes(cell.encode()) for cell in row] for row in rows], empty=empty)
+    print_table(head.split(), [[escape_text(cell) for cell in row] for row in rows], empty=empty)
 
 
 def _called(answer: Mapping[str, Any], name: str) -> str:
@@ -113,7 +113,7 @@ def show(settings: GlobalOptions, name: str, as_json: bool) -> None:
     if as_json:
         return
     state = ", disabled" if answer["disabled"] else ""
-    called = escape_bytes(_called(answer, answer["name"]).encode())
+    called = escape_text(_called(answer, answer["name"]))
     entity = f"entity {answer['id']}" if answer["id"] else "no entity"
     click.echo(f"{called} ({entity}{state})")
     groups = [*answer["groups"], *(f"{group} (local)" for group in answer["local_groups"])]

@@ -7,7 +7,7 @@ import click
 from aspenfs import errors
 from aspenfs.access.cli.requests import ask, follow
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import EXIT_CODES_HELP, Failure, escape_bytes, print_json
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, escape_text, print_json
 from aspenfs.console.properties import Property, declare
 
 
@@ -41,7 +41,7 @@ def unlock(settings: GlobalOptions, name: str | None, as_json: bool) -> None:
         if as_json:
             print_json(locked)
         else:
-            click.echo("\n".join(escape_bytes(login.encode()) for login in locked) or "nobody is locked out")
+            click.echo("\n".join(escape_text(login) for login in locked) or "nobody is locked out")
         return
     method, _, user = name.rpartition(":")
     method = method or "userpass"
@@ -93,4 +93,4 @@ def remove(settings: GlobalOptions, name: str, yes: bool) -> None:
         if failure.name == errors.NotPermitted.__name__:
             failure.advice = "run `aspen identity disable NAME`, and then `aspen identity revoke NAME`"
         raise
-    click.echo(f"{escape_bytes(removed['name'].encode())} is removed")
+    click.echo(f"{escape_text(removed['name'])} is removed")

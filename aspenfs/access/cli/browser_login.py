@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 import click
 
-from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.console.output import Failure, escape_text
 
 CALLBACK_PATH: Final = "/oidc/callback"  # as that of Vault's command, so one role serves both
 _WAIT_S: Final = 300
@@ -83,6 +83,6 @@ def log_in(send: Send, mount: str, role: str | None, port: int) -> Mapping[str, 
         advice = (
             "remove that scope from the role's oidc_scopes" if query.get("error") == "invalid_scope" else ""
         )
-        raise Failure(f"the provider refused the login: {escape_bytes(cause.encode())}", advice=advice)
+        raise Failure(f"the provider refused the login: {escape_text(cause)}", advice=advice)
     answer = {"state": listener.state, "code": query["code"], "client_nonce": nonce}
     return send("read", f"auth/{mount}/oidc/callback", answer)

@@ -8,7 +8,7 @@ import click
 
 from aspenfs.access.cli.requests import follow
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import escape_bytes, print_json
+from aspenfs.console.output import escape_text, print_json
 from aspenfs.console.properties import Property, declare
 
 
@@ -46,7 +46,7 @@ def end_logins(settings: GlobalOptions, who: str) -> Mapping[str, Any]:
 def _call(settings: GlobalOptions, method: str, who: str) -> Mapping[str, Any]:
     result = dict(follow(settings, method, lambda keepalive: None, name=who))
     for note in result.pop("notes"):
-        click.echo(f"aspen: {_escaped(note)}", err=True)
+        click.echo(f"aspen: {escape_text(note)}", err=True)
     return result
 
 
@@ -55,7 +55,7 @@ def print_result(who: str, result: Mapping[str, Any], verb: str = "ended") -> No
         click.echo(f"{who} has no login to end")
     for field, lead in (("ended", verb), ("ended_with", f"{verb} with a login"), ("stays", "stays valid")):
         for text in result[field]:
-            click.echo(f"{lead}: {_escaped(text)}")
+            click.echo(f"{lead}: {escape_text(text)}")
     if result["stays"]:
         click.echo(f"If a thief may have any of those, run `aspen identity revoke {shlex.quote(who)}`.")
 
@@ -64,7 +64,3 @@ def note_logins_stay(who: str) -> None:
     click.echo(
         f"aspen: no login of {who} was revoked. If a device is lost, repeat this with --sign-out", err=True
     )
-
-
-def _escaped(text: str) -> str:
-    return escape_bytes(text.encode(errors="backslashreplace"))

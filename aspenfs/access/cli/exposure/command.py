@@ -14,7 +14,7 @@ from aspenfs.access.cli.exposure.secrets import SecretComparison
 from aspenfs.access.cli.requests import report
 from aspenfs.access.core.request import JSON
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import Failure, escape_bytes, flush, print_json
+from aspenfs.console.output import Failure, escape_text, flush, print_json
 from aspenfs.console.table import aligned
 
 _FAILURES_SHOWN: Final = 3
@@ -67,7 +67,7 @@ def exposed(settings: GlobalOptions, who: str, copies: bool, as_json: bool) -> N
         _print(findings)
     flush()
     if findings.failed:
-        causes = _printable("; ".join(findings.failed[:_FAILURES_SHOWN]))
+        causes = escape_text("; ".join(findings.failed[:_FAILURES_SHOWN]))
         raise Failure(
             f"the lists may be incomplete ({causes})", advice="fix the cause, and run the command again"
         )
@@ -99,17 +99,13 @@ def _print(findings: Findings) -> None:
     for title, listed in sections.items():
         click.echo(title)
         rows = [
-            [*map(_printable, (exposure.path, " ".join(exposure.fields) or "-", exposure.why))]
+            [*map(escape_text, (exposure.path, " ".join(exposure.fields) or "-", exposure.why))]
             for exposure in listed
         ]
         for line in aligned(rows):
             click.echo(f"  {line}")
     if not sections:
-        click.echo(f"the trail shows nothing to rotate for {_printable(findings.name)}")
+        click.echo(f"the trail shows nothing to rotate for {escape_text(findings.name)}")
     flush()
     for note in (*findings.gaps, *findings.notes):
-        click.echo(f"aspen: {_printable(note)}", err=True)
-
-
-def _printable(text: str) -> str:
-    return escape_bytes(text.encode(errors="backslashreplace"))
+        click.echo(f"aspen: {escape_text(note)}", err=True)

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import click
 
-from aspenfs.console.output import escape_bytes
+from aspenfs.console.output import escape_text
 from aspenfs.features.forge.cli.removals import roles_of
 from aspenfs.stored.undo_commands import shell_word
 
@@ -23,8 +23,8 @@ def warn_of_login_names(policy: Mapping[str, Any]) -> None:
         name = entry.partition(":")[2]
         if name and not entry.startswith(_MATCHING_PREFIXES):
             click.echo(
-                f"aspen: warning: {escape_bytes(entry.encode())} matches no login: write the name of the "
-                f"person's identity instead, such as {escape_bytes(name.encode())}; "
+                f"aspen: warning: {escape_text(entry)} matches no login: write the name of the "
+                f"person's identity instead, such as {escape_text(name)}; "
                 f"`aspen identity show {shell_word(entry.encode())}` prints it",
                 err=True,
             )

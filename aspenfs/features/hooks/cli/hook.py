@@ -14,6 +14,7 @@ from aspenfs.console.output import (
     EXIT_CODES_HELP,
     Failure,
     escape_bytes,
+    escape_text,
     failures,
     local_time,
     print_json,
@@ -48,10 +49,6 @@ def _ask(settings: GlobalOptions, method: str, **params: Any) -> ControlResponse
 def _read(file: IO[bytes]) -> str:
     with failures():
         return user_files.read_text(file, _READ_BYTES_MAX)
-
-
-def _line(text: str) -> str:
-    return escape_bytes(text.encode(errors="backslashreplace"))
 
 
 def _statuses(ctx: click.Context, param: click.Parameter, given: str | None) -> list[int] | None:
@@ -187,7 +184,7 @@ def put(settings: GlobalOptions, /, name: str, file: IO[bytes] | None, **options
     if options["webhook"] and ("?" in options["webhook"] or options["text"]):
         click.echo("The URL is stored unencrypted. If it has a token, use --url-secret.", err=True)
     if refusal := _ask(settings, "dry_run", text=text).result["refusal"]:
-        click.echo(f"This host cannot run it: {_line(refusal)}", err=True)
+        click.echo(f"This host cannot run it: {escape_text(refusal)}", err=True)
 
 
 def _declaration(options: Mapping[str, Any]) -> str:
@@ -346,11 +343,13 @@ def dry_run(
     if as_json:
         print_json({"events": events, "refusal": refusal})
         return
-    table = [(str(event["revision"]), event["type"], _line(event.get("subject", ""))) for event in events]
+    table = [
+        (str(event["revision"]), event["type"], escape_text(event.get("subject", ""))) for event in events
+    ]
     print_table(("REVISION", "TYPE", "SUBJECT"), table, empty="no recorded event matches")
     if len(events) == limit:
         click.echo(f"These are the first {limit}: see --limit and --from-revision.")
-    click.echo(f"This host cannot run it: {_line(refusal)}" if refusal else "This host can run it.")
+    click.echo(f"This host cannot run it: {escape_text(refusal)}" if refusal else "This host can run it.")
 
 
 _output_option = click.option("--output", "-o", is_flag=True, help="Include the handler's output.")

@@ -20,7 +20,7 @@ import click
 
 from aspenfs import errors
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import EXIT_REFUSED, Failure, failures, print_json
+from aspenfs.console.output import EXIT_REFUSED, Failure, escape_text, failures, print_json
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.console.properties import Property, declare
 from aspenfs.features.secrets.cli.vault_import.access import AccessImport
@@ -54,7 +54,6 @@ from aspenfs.features.secrets.cli.vault_import.source import (
     CONNECTIONS_MAX,
     Refused,
     SourceVault,
-    printable,
     read_token,
 )
 
@@ -370,7 +369,7 @@ class ImportRun:
             except (errors.InvalidArgument, errors.TooLarge) as error:
                 # Other policies may rely on its restrictions, so the import must not go on.
                 raise Failure(
-                    f"the policy {printable(name)} cannot be written: {error}",
+                    f"the policy {escape_text(name)} cannot be written: {error}",
                     advice="no secret was imported; write that policy by hand, or name the mounts",
                 ) from None
             if result.outcome == IMPORTED and _BY_ID.search(text or ""):
@@ -612,13 +611,13 @@ def _copies(there: SourceVault, here: LocalSecrets, importer: Importer) -> Copie
 def _show(run: ImportRun, dry_run: bool, overwrites: bool) -> None:
     left_out = [{"outcome": LEFT_OUT, **entry} for entry in run.left_behind]
     for note in left_out + run.notes:
-        click.echo(f"{note['outcome']:<11}  {printable(note['path'])}: {printable(note['reason'])}")
+        click.echo(f"{note['outcome']:<11}  {escape_text(note['path'])}: {escape_text(note['reason'])}")
     for kind, count in run.counts.items():
         summary = ", ".join(f"{count[outcome]} {outcome}" for outcome in OUTCOMES if count[outcome])
         click.echo(f"{kind}: {summary}")
     if run.compared:
         if only_here := run.compared["only_here"]:
-            click.echo(f"only here: {printable(_shown(only_here))}")
+            click.echo(f"only here: {escape_text(_shown(only_here))}")
         click.echo("compared: {equal} of {items} items are equal".format_map(run.compared))
     if dry_run:
         click.echo("nothing was written: --dry-run")

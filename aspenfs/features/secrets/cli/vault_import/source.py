@@ -11,7 +11,7 @@ import click
 
 from aspenfs import errors
 from aspenfs.console.login_options import read_server_token
-from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.console.output import Failure
 from aspenfs.host import exact_json
 from aspenfs.outgoing.command_client import HttpClient, RequestLimits
 from aspenfs.outgoing.server_errors import error_text, quoted
@@ -99,11 +99,6 @@ class SourceVault:
         data = self.read(path, list="true")
         keys = data.get("keys") if isinstance(data, dict) else None
         return [key for key in keys if isinstance(key, str)] if isinstance(keys, list) else []
-
-
-def printable(text: str) -> str:
-    """Escapes text from the source so that it is safe to print on a terminal."""
-    return escape_bytes(text.encode("utf-8", "backslashreplace"))
 
 
 def read_token(file: str | None) -> str:
