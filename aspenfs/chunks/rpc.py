@@ -8,8 +8,7 @@ without the client. No answer contains a key or a credential.
         result  the fields of `aspen chunks status --json`, without problems
     chunks.move, chunks.login, chunks.relocate
         params  url, endpoint, region, login: AWS variables by name; force
-        result  nil; the URL; the old address. Errors BucketRefused, BucketUnavailable, BucketFull, NotFound,
-                UpgradeNeeded
+        result  nil; the URL; the old address. Errors BucketRefused, BucketUnavailable, BucketFull, NotFound
     chunks.abandon
         params  url of a former store that fails
         result  nil. Errors NotFound, InvalidArgument
@@ -51,7 +50,6 @@ from aspenfs.host import conditions, identity, recurring
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import CACHE_BYTES_MIN, MIB
 from aspenfs.seams import Entropy, PeerRequests
-from aspenfs.state_machine import levels
 
 log = logging.getLogger(__name__)
 
@@ -258,7 +256,6 @@ class ChunksControl:
             login = {**saved, **login}
         with closing(S3Bucket(address, lambda: login)) as bucket:
             mark = await ownership.claim(bucket, cluster, self._entropy)
-        await self._store.require_level(levels.OBJECTS)
 
         def added(latest: ChunkSettings) -> ChunkSettings:
             key = self._entropy.random_bytes(KEY_BYTES)
@@ -291,7 +288,6 @@ class ChunksControl:
                 case _:
                     raise errors.InvalidArgument(f"{name} cannot be set to {value!r}")
         await self._store.barrier()
-        await self._store.require_level(levels.OBJECTS)
         await settings.change(self._store, lambda latest: replace(latest, **call.params))
 
     async def _relocate(self, call: Call) -> str:

@@ -22,10 +22,7 @@ from aspenfs.state_machine.types import Record
 BY: Final = "by"  # the attribute with the stamp of a value or tombstone
 PERMISSIONS_BY: Final = "permissions_by"  # and with that of the value's last chmod(2) or chown(2)
 NAME_CHARS_MAX: Final = 128  # of each name in a writer, since each value stores them
-NOT_RECORDED: Final = (
-    "Changes from before feature level 8 have no writer. If new ones have none either, upgrade all members "
-    "to release 0.7.0, or on a single node run `aspen changes --record-writers`."
-)
+NOT_RECORDED: Final = "Changes from before feature level 8 have no writer."
 _PERMISSIONS: Final = ("mode", "uid", "gid")
 _TIME: Final = struct.Struct(">q")
 _WRITE_NS: Final = 10**9  # from the write(2) that sets a file's time to the stamp of its commit

@@ -2,8 +2,8 @@
 
 `dedup.py` does that for a client with one transaction in flight. A mounted client has many calls under way,
 a call may plan several transactions, and those may be committed in groups. So it has a table of *slots*, as
-in NFSv4.1's reply cache (RFC 8881, section 2.10.6). They are ordinary rows. A cluster uses them from
-`levels.CLIENT_SLOTS` on, since a client may go on at any member.
+in NFSv4.1's reply cache (RFC 8881, section 2.10.6). They are ordinary rows. All members have them,
+since a client may go on at any member.
 
     f/m TABLE         the head: the client's name. Each connection writes it anew
     f/y TABLE SLOT    msgpack (the call's number, its name, its result)

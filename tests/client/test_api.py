@@ -13,6 +13,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.client import Client, If, Op, connection, locks
+from aspenfs.state_machine.levels import LOWEST_SERVED
 from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.control.controlled import Daemon, short_directory
 from tests.support.waiting import DEADLINE_S
@@ -64,7 +65,9 @@ def test_it_imports_neither_click_nor_trio_and_the_command_imports_little_of_it(
     assert output == "['aspenfs.client.connection']\nset()\n"
 
 
-def test_a_node_alone_raises_its_level_for_a_large_result_and_compares_a_prefix(aspen):
+def test_a_transaction_returns_a_large_result_and_compares_a_prefix(daemon, aspen):
+    engine = daemon.store.engine
+    engine.submit(engine.level_command(LOWEST_SERVED))  # no request is running yet
     revision = aspen.put("large/a", bytes(70_000))
     done = aspen.txn([If.absent("large/a")], [Op.put("large/a", "")], [Op.get("large/a")])
     assert done.results[0].records[0].value == bytes(70_000)

@@ -334,7 +334,7 @@ def test_the_rows_have_the_bytes_that_they_always_had():
 @pytest.mark.parametrize("seed", range(sized(3, long=100)))
 def test_moments_beside_snapshots_keep_exactly_what_is_needed_and_not_forgotten(seed):
     rng = random.Random(seed)
-    subject = Subject(levels.FILE_HISTORY)
+    subject = Subject(levels.LOWEST_SERVED)
     store = subject.store
     history = FileHistory(Catalog(store, subject.clock, no_pause), lambda revision: True)
     run(history.change_settings(Settings()))

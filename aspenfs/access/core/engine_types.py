@@ -1,6 +1,6 @@
 """What a secrets engine registers with `AccessCore`, and what it gets for each of its mounts."""
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from aspenfs.access.core.decision import Subject
@@ -9,7 +9,6 @@ from aspenfs.access.core.mounts import EngineMount, Tuning
 from aspenfs.access.core.request import SecretsEngine, SecretsOperation
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.seams import Clock, Entropy
-from aspenfs.state_machine.levels import FIRST
 from aspenfs.state_machine.store import Store
 
 Options = Mapping[str, str]
@@ -35,12 +34,11 @@ class ExposedRows(NamedTuple):
 
 class EngineType(NamedTuple):
     make: Callable[[EngineContext], SecretsEngine]
-    level: int = FIRST  # the feature level that a new mount needs
     first_path: str = ""  # where `init` mounts one
     built_in: EngineMount | None = None  # its only mount, which always exists
     aliases: Sequence[str] = ()  # other names of the type
     # For a type with options: these return what to store for a new mount, and after a tune request.
-    settle: Callable[[Store, str, Options], Awaitable[tuple[str, Options]]] | None = None
+    settle: Callable[[str, Options], tuple[str, Options]] | None = None
     tune: Callable[[EngineMount, Options], Options] | None = None
     exposed: Sequence[ExposedRows] = ()
 

@@ -60,7 +60,6 @@ from aspenfs.access.service.sign_out import sign_out
 from aspenfs.control.command import Call, Command
 from aspenfs.control.keepalive import with_keepalive
 from aspenfs.errors import Reason
-from aspenfs.state_machine.levels import OWN_CREDENTIALS, REVOKED_HOLDERS
 
 _REVOKE_PATH: Final = "auth/token/revoke-accessor"
 _PASSES_MAX: Final = 10  # a credential can make another before it ends, so the last pass must find none
@@ -444,7 +443,6 @@ class _Revocation:
     async def _report_unstored(self) -> None:
         """Reports the revoked credentials that have no row of their own: batch tokens and certificates."""
         holder = self._holder
-        store = self._core.store
         has_ssh = any(mount.type == "ssh" for mount in (await self._opened.mounts.table()).values())
         unstored = []
         if self._opened.tokens.rows.may_have_batch_tokens:
@@ -456,11 +454,8 @@ class _Revocation:
             for login in holder.logins
             if login.mount.type == "cert"
         ]
-        level, release = (OWN_CREDENTIALS, "0.5.0") if self._spares_machines else (REVOKED_HOLDERS, "0.4.0")
         for text in unstored:
             await self._report(text)
-            if not store.is_only_member and store.level < level:
-                self._unrevocable.append(f"{text}, at members with release {release} or older")
 
     def _note_untraceable(self) -> None:
         """Notes what does not record its maker, and so cannot be found. The page has its own advice."""

@@ -24,7 +24,6 @@ from aspenfs.host import conditions
 from aspenfs.host.conditions import Condition
 from aspenfs.host.display import utc
 from aspenfs.host.setting import CLUSTER, Setting
-from aspenfs.state_machine import levels
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Operation, delete, prefix_end, put
 
@@ -146,7 +145,6 @@ class Mutes:
         until_ns = self._until_ns(call.params.get("for_ms"))
         await self._store.barrier()
         node = self._node_of(member)
-        await self._store.require_level(levels.MUTES)
         mute = Mute(kind.name, node, self._members().get(node), until_ns, reason)
         await self._commit([put(mute.key, msgpack.packb({"until_ns": until_ns, "reason": reason}))])
         return mute.fields()

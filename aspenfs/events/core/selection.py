@@ -5,7 +5,6 @@ from fnmatch import fnmatchcase
 
 from aspenfs import errors
 from aspenfs.events.core.envelope import CHECK_REPORTED, GAP, TYPES, StreamEvent
-from aspenfs.state_machine import levels
 
 
 class EventSelection:
@@ -22,11 +21,6 @@ class EventSelection:
         self.prefix = prefix
         self.types = frozenset(name for pattern in types or ("*",) for name in _matching(pattern))
         self._areas = {name.partition(".")[0] + "." for name in self.types}
-
-    @property
-    def level(self) -> int:
-        """The feature level that a follower must require, or it would miss events of its types."""
-        return levels.CHECK_HOOKS if CHECK_REPORTED in self.types else levels.FIRST
 
     def matches(self, event: StreamEvent) -> bool:
         if event.type == GAP:

@@ -43,7 +43,6 @@ def commands(stream: EventStream) -> Mapping[str, Command]:
     async def watch(call: Call) -> ItemSubscription:
         selection = _selection(call.params)
         start = _position(call.params.get("position"))
-        await stream.store.require_level(selection.level)
         present = await stream.join()
         try:
             position = start or present

@@ -47,7 +47,6 @@ async def _answer(stream: EventStream, idle: IdleWatchers, exchange: ApiExchange
     if not stream.areas(selection):
         raise errors.InvalidArgument("no event can match this prefix and type: use a prefix such as kv/app/")
     async with exchange.lasting(permit):
-        await stream.store.require_level(selection.level)
         present = await stream.join()
         try:
             stream.check_start(start or present, present)

@@ -5,7 +5,6 @@ import pytest
 from aspenfs import errors
 from aspenfs.access.core.maintenance import SecretsMaintenance
 from aspenfs.access.core.storage import ENTRIES
-from aspenfs.state_machine.levels import SAFE_PASSES
 from aspenfs.state_machine.types import put
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.interruptions import MOUNT, after, restarted
@@ -94,15 +93,3 @@ async def test_a_row_that_does_not_open_keeps_its_term_and_does_not_stop_the_pas
     await secrets.store.txn([], [put(ENTRIES + MOUNT + b"a", row.value)])
     assert await SecretsMaintenance(secrets.core).reseal() == 1
     assert await values(secrets, "ab") == [b"x", b"y"]
-
-
-@in_trio
-async def test_no_rotation_comes_during_a_pass_that_an_older_release_may_make() -> None:
-    secrets = await Secrets().init()
-    secrets.store.alone = False
-    await secrets("update", "sys/rotate")
-    with pytest.raises(errors.Conflict, match="upgrade all members"):
-        await secrets("update", "sys/rotate")
-    await secrets.store.require_level(SAFE_PASSES)
-    await secrets("update", "sys/rotate")
-    assert await secrets.core.seal.terms() == [1, 2, 3]

@@ -13,7 +13,7 @@ from aspenfs.access.core.identity.names import UNIX
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.service.end_dates import EndDates
 from tests.support.secrets.engines import run
-from tests.support.secrets.people import ACCOUNT, Place, believing, with_older_member  # noqa: F401 - a fixture
+from tests.support.secrets.people import ACCOUNT, Place, believing  # noqa: F401 - a fixture
 
 ANN = "identity/entity/name/ann"
 DAY_MS = 86_400_000
@@ -86,17 +86,5 @@ def test_a_warning_precedes_the_recorded_end_and_only_a_new_date_lifts_it():
             await at.write(ANN, disabled=False)
         await at.write(ANN, disabled=False, until="", policies="a")
         assert await at.readable(child) == ["a"]
-
-    run(main)
-
-
-def test_an_older_member_gets_no_entity_that_it_could_not_read():
-    async def main():
-        at = await Place().start()
-        with_older_member(at.store)
-        ann = await at.entity("ann")
-        with pytest.raises(errors.UpgradeNeeded):
-            await at.write(ANN, until=in_days(at, 1))
-        assert b"until" not in (await at.core.opened().identities.storage.get(f"entity/{ann}")).value
 
     run(main)

@@ -12,7 +12,6 @@ from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.core.system.status import NodeDescription
 from aspenfs.access.service import invitations, revocation
 from aspenfs.host.system import SystemEntropy
-from aspenfs.state_machine.levels import INVITATIONS
 from tests.support.secrets import totp
 from tests.support.secrets.cores import ROOT, Secrets
 from tests.support.secrets.engines import run
@@ -242,7 +241,7 @@ def test_a_second_ann_does_not_get_the_account_of_the_first():
     run(main)
 
 
-def test_a_user_who_has_never_logged_in_gets_a_link_and_only_that_needs_the_feature_level():
+def test_a_user_who_has_never_logged_in_gets_a_link():
     async def main():
         office = await Office().init()
         await office("update", "sys/auth/userpass", {"type": "userpass"})
@@ -252,7 +251,6 @@ def test_a_user_who_has_never_logged_in_gets_a_link_and_only_that_needs_the_feat
             b"invitation" not in (await office.core.opened().identities.storage.get(f"entity/{other}")).value
         )
         await office.invite()
-        assert office.store.level >= INVITATIONS
         await office.accept()
         assert await office.log_in()
 

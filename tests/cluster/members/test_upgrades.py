@@ -122,9 +122,9 @@ def test_the_only_member_gets_just_the_level_that_it_requires_while_an_entry_wai
     async def main() -> None:
         async with only_member(tmp_path) as (store, nursery):
             async with waiting_for_disk(store):
-                nursery.start_soon(store.require_level, levels.SHARED_LOCKS)
+                nursery.start_soon(store.require_level, OLD + 1)
             await until(lambda: store.level > OLD)
-            assert store.level == levels.SHARED_LOCKS
+            assert store.level == OLD + 1
 
     trio.run(main)
 

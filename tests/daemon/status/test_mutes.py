@@ -9,7 +9,6 @@ from aspenfs import errors
 from aspenfs.daemon.status.mutes import Mutes
 from aspenfs.host.conditions import Condition
 from aspenfs.host.system import SystemClock, SystemEntropy
-from aspenfs.state_machine import levels
 from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.trio_loop import in_trio
 
@@ -37,7 +36,6 @@ class SealedCluster:
 async def test_the_mute_of_a_member_covers_neither_another_nor_a_successor_with_its_name():
     cluster = SealedCluster()
     await cluster.call("set", member="b")
-    assert cluster.store.level >= levels.MUTES
     assert cluster.muted() == ["b"]
     assert cluster.muted("keeper_gone") == cluster.muted(severity="problem") == []
     assert "warning_muted" not in str(cluster.mutes.series())

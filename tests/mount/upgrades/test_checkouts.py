@@ -23,7 +23,7 @@ def deploy(node, command):
 
 
 def wait_for_own_checkouts(cluster, node):
-    cluster.wait_for(lambda: int((node.status() or {}).get("feature_level", 0)) >= levels.OWN_CHECKOUTS)
+    cluster.wait_for(lambda: int((node.status() or {}).get("feature_level", 0)) >= levels.LOWEST_SERVED)
 
 
 @pytest.fixture

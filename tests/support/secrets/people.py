@@ -8,7 +8,6 @@ import trio
 import trio.testing
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
-from aspenfs import errors
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.logins import methods
 from aspenfs.access.core.logins.approle import AppRoles
@@ -18,7 +17,6 @@ from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.web.authentication import identify
 from aspenfs.features.secrets.core.ssh.keys import public_text
 from aspenfs.host.accounts import HostAccount, find_account
-from aspenfs.state_machine.levels import LOGINS
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.memory_trail import Trail
 
@@ -61,7 +59,6 @@ class Place(Secrets):
         self.core._accounts = self.core.local._accounts = {"daemon": account, str(account.uid): account}.get
         self.core.audit = self.trail = Trail()
         await self.init()
-        await self.store.require_level(LOGINS)
         await self.write("sys/auth/any", type="approle")
         self.accessor = (await self.read("sys/auth/any"))["accessor"]
         await self.write("sys/policies/acl/own", policy=rule("auth/token/create*", "update"))
@@ -113,17 +110,6 @@ class Place(Secrets):
 
 def new_key():
     return public_text(ed25519.Ed25519PrivateKey.generate().public_key()).strip()
-
-
-def with_older_member(store):
-    """Keeps the feature level where it is, as a member with an earlier release does."""
-
-    async def require_level(level):
-        if level > store.level:
-            raise errors.UpgradeNeeded(f"this needs feature level {level}")
-
-    store.is_only_member = False
-    store.require_level = require_level
 
 
 def suspend_commits(store):

@@ -17,10 +17,10 @@ class LevelCases(Suite):
         store = subject.store
         told: list[int] = []
         store.level_changed.append(lambda: told.append(store.level))
-        await store.require_level(levels.SHARED_LOCKS)
-        await store.require_level(levels.SHARED_LOCKS)
+        await store.require_level(levels.LOWEST_SERVED)
+        await store.require_level(levels.LOWEST_SERVED)
         await store.require_level(levels.FIRST)
-        assert (store.level, told) == (levels.SHARED_LOCKS, [levels.SHARED_LOCKS])
+        assert (store.level, told) == (levels.LOWEST_SERVED, [levels.LOWEST_SERVED])
 
     @case
     async def test_a_level_that_this_release_does_not_know_is_refused(self, subject: Subject) -> None:

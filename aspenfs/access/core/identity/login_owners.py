@@ -16,9 +16,7 @@ from aspenfs.access.core.logins.approle import AppRoles
 from aspenfs.access.core.logins.jwt.method import JwtMethod
 from aspenfs.access.core.logins.method import Login, LoginRefusal
 from aspenfs.access.core.mounts import EngineMount, MountTable
-from aspenfs.access.core.request import NOBODY, Person
-from aspenfs.state_machine.levels import FORMER_NAMES, LOGINS
-from aspenfs.state_machine.store import Store
+from aspenfs.access.core.request import Person
 
 _USUAL_MOUNT: Final = "auth/approle"  # its roles have the first claim to the names approle:ROLE
 
@@ -26,8 +24,7 @@ _USUAL_MOUNT: Final = "auth/approle"  # its roles have the first claim to the na
 class LoginOwners:
     """The `LoginEvents` of all auth methods."""
 
-    def __init__(self, store: Store, people: People, mounts: MountTable) -> None:
-        self._store = store
+    def __init__(self, people: People, mounts: MountTable) -> None:
         self._rows = people.rows
         self._index = people.rows.index
         self._people = people
@@ -35,14 +32,10 @@ class LoginOwners:
         self._due: dict[str, tuple[int, int]] = {}  # by accessor: groups_ttl, and the next expiry, in ns
 
     async def log_in(self, mount: EngineMount, login: Login) -> Person:
-        """Returns the entity of a login. An AppRole needs none below the feature level of identities, unless
-        another mount has a role of its name.
-        """
+        """Returns the entity of a login."""
         may_take_name = True
         if login.entity and not await self._is_known(mount, login):
             roles = await self._roles(login.entity)
-            if self._store.level < LOGINS and not (len(roles) > 1 and await self._index.reaches(LOGINS)):
-                return NOBODY
             may_take_name = mount.path == _USUAL_MOUNT or all(
                 other.path != _USUAL_MOUNT for other, _ in roles
             )
@@ -65,10 +58,9 @@ class LoginOwners:
         return logins
 
     async def add_role_entity(self, name: str) -> None:
-        """Creates the entity approle:ROLE if that role has none yet. Raises UpgradeNeeded."""
+        """Creates the entity approle:ROLE if that role has none yet."""
         if not self._index.named(ENTITY, name) and not self._index.name_of(name):
             for mount, login in await self._roles(name):
-                await self._store.require_level(LOGINS)
                 await self.log_in(mount, login)
 
     async def has_login(self, entity: str, mount: EngineMount) -> bool:
@@ -80,9 +72,9 @@ class LoginOwners:
             await self._unlink(entity.id, mount, disables=not self._people.is_local_user(entity))
 
     async def deleting_role(self, mount: EngineMount, login: Login) -> None:
-        if await self._index.reaches(LOGINS):  # the role's rights need an entity to stay with
-            with suppress(LoginRefusal):  # its role ID is too long for a login
-                await self._unlink((await self.log_in(mount, login)).id, mount)
+        # The role's rights need an entity to stay with.
+        with suppress(LoginRefusal):  # its role ID is too long for a login
+            await self._unlink((await self.log_in(mount, login)).id, mount)
 
     async def creating_role(self, mount: EngineMount, login: Login) -> None:
         holder = await self._rows.get(ENTITY, self._index.named(ENTITY, login.entity))
@@ -107,7 +99,7 @@ class LoginOwners:
 
         async def edit(draft: IdentityEdit) -> None:
             entity = await draft.get(ENTITY, self._index.named(ENTITY, name))
-            if entity and not entity.aliases and await self._index.reaches(FORMER_NAMES):
+            if entity and not entity.aliases:
                 draft.put(replace(entity, name=f"former:{name[:30]}:{self._rows.new_id()[:8]}"))
 
         await self._rows.change(edit)

@@ -40,7 +40,6 @@ from aspenfs.access.core.storage import EngineStorage
 from aspenfs.access.core.tokens.digests import CredentialDigests
 from aspenfs.access.core.tokens.token_rows import Token
 from aspenfs.seams import Clock, Entropy
-from aspenfs.state_machine.levels import FIRST
 from aspenfs.state_machine.retry import Retry
 
 _WRITES: Final = (SecretsOperation.CREATE, SecretsOperation.UPDATE)
@@ -353,6 +352,5 @@ METHOD: Final = AuthMethodType(
     _ROUTES,
     refusal="invalid role or secret ID",
     folded=(_AN_APPROLE,),
-    level=FIRST,
     checks_address=False,  # one program may log in for another
 )

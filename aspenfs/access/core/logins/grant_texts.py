@@ -40,30 +40,26 @@ class GrantLine(NamedTuple):
 
 
 class GrantForm(NamedTuple):
-    """How new lines are written: as release 0.6.0 did, or additive except at the paths in `exceptions`."""
+    """How new lines are written: additive, except at the paths in `exceptions`."""
 
-    is_released: bool = False
     exceptions: Collection[str] = ()
 
     @property
     def has_ranked_lines(self) -> bool:
-        return self.is_released or bool(self.exceptions)
+        return bool(self.exceptions)
 
     def lines(self, paths: Sequence[str], *, writes: bool) -> list[GrantLine]:
         """Returns the lines that allow `paths`. A writer may also undelete what they may delete."""
         wanted: dict[str, tuple[str, ...]] = dict.fromkeys(paths, WRITES if writes else READS)
         for top, rest in _versioned(paths) if writes else ():
             wanted[f"{top}/undelete{rest}"] = WRITES
-            if not self.is_released:
-                wanted[f"{top}/metadata{rest}"] = _WRITES_OF_METADATA
+            wanted[f"{top}/metadata{rest}"] = _WRITES_OF_METADATA
         return [
-            GrantLine(path, words, is_additive=not self.is_released and path not in self.exceptions)
-            for path, words in wanted.items()
+            GrantLine(path, words, is_additive=path not in self.exceptions) for path, words in wanted.items()
         ]
 
 
 ADDITIVE: Final = GrantForm()
-RELEASED: Final = GrantForm(is_released=True)
 
 
 def _versioned(paths: Collection[str]) -> list[tuple[str, str]]:

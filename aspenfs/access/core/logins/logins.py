@@ -41,7 +41,6 @@ from aspenfs.access.core.tokens.token_rows import ADDRESS, FIRST_TOKEN, MAKER, T
 from aspenfs.access.core.tokens.tokens import DISABLED, Tokens
 from aspenfs.errors import Reason
 from aspenfs.seams import Clock
-from aspenfs.state_machine.store import Store
 
 
 class Logins:
@@ -53,7 +52,6 @@ class Logins:
         tokens: Tokens,
         clock: Clock,
         people: People,
-        store: Store,
         sleep: Callable[[float], Awaitable[None]] = no_sleep,
         cluster_name: str = "",
         issuer_has_right: HasRight = no_right,
@@ -61,7 +59,7 @@ class Logins:
         self._sleep = sleep
         self._issuer = f"aspenfs {cluster_name}".strip()
         self._people = people
-        self.owners = LoginOwners(store, people, mounts)
+        self.owners = LoginOwners(people, mounts)
         self._mounts = mounts
         self._tokens = tokens
         self._failures = FailedLogins(clock)
@@ -239,7 +237,7 @@ class Logins:
                 await provider_emails.record(self._people.rows, mount.accessor, login.alias, login.email)
             if remote and mount.type in ("userpass", "jwt", "oidc"):
                 auth["login"] = {**auth["login"], ADDRESS: remote}
-            if login.maker:  # `Token.login` needs the same feature level as an entity
+            if login.maker:
                 if login.made_ns <= await self._tokens.rows.voided_ns(*login.maker.splitlines()):
                     raise LoginRefusal(
                         "the credential was made before its creator's credentials were revoked", login

@@ -16,7 +16,7 @@ The frame checks the address against `token_bound_cidrs`, finds the identity, cr
 limits of the mount, and writes the audit record.
 """
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
@@ -30,7 +30,6 @@ from aspenfs.access.core.schema import ApiRoute, Fields
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.access.core.tokens.token_rows import Token
 from aspenfs.seams import Clock, Entropy
-from aspenfs.state_machine.levels import LOGINS
 
 TOKEN_FIELDS: Final = Fields(
     "token_bound_cidrs token_explicit_max_ttl token_max_ttl token_no_default_policy token_num_uses "
@@ -232,7 +231,6 @@ class MethodContext(NamedTuple):
     work: Executor = run_inline
     fetch: Fetch = no_fetch
     login_work: Executor = run_inline
-    require_level: Callable[[int], Awaitable[None]] | None = None  # that of the `Store`
     events: LoginEvents | None = None
 
     def tuned(self) -> Tuning:
@@ -243,16 +241,14 @@ class AuthMethodType(NamedTuple):
     """One entry of the table of auth methods.
 
     `refusal` is the answer to each `LoginRefusal`. `folded` are the beginnings of the routes whose names are
-    stored in lower case, so that policies apply to that form too. `level` is the feature level that a mount
-    needs. `checks_address` refuses a login from outside `token_bound_cidrs`, whose token would be useless
-    there.
+    stored in lower case, so that policies apply to that form too. `checks_address` refuses a login from
+    outside `token_bound_cidrs`, whose token would be useless there.
     """
 
     make: Callable[[MethodContext], AuthMethod]
     routes: Sequence[ApiRoute]
     refusal: str
     folded: Sequence[str] = ()
-    level: int = LOGINS
     checks_address: bool = True
 
     @property

@@ -1,12 +1,10 @@
 """Decides when a grant gets ranked lines, and checks them. Additive lines need no check.
 
 Of the ranked rules only the most specific applies, so a new one can hide a right or override a `deny`.
-`aspen secrets allow` writes such lines in two cases:
+`aspen secrets allow` writes such lines only if the request names a single account or person, whom a `deny`
+would keep out. That is an *exception*.
 
-- The cluster has members that cannot read additive rules.
-- The request names a single account or person, whom a `deny` would keep out. That is an *exception*.
-
-The check compares each affected caller's rights at each of their rules. For a large group that takes seconds,
+The check compares each affected caller's rights at each of their rules. That can take seconds,
 so it lets other tasks run after every path.
 """
 
@@ -68,12 +66,10 @@ class RankedGrants:
                     exceptions.add(line.path)
         return GrantForm(exceptions=exceptions)
 
-    async def check(
-        self, callers: Iterable[AffectedCaller], texts: Mapping[str, str], *, may_lift: bool = True
-    ) -> list[str]:
+    async def check(self, callers: Iterable[AffectedCaller], texts: Mapping[str, str]) -> list[str]:
         """Returns warnings, which announce each exception.
 
-        Raises InvalidArgument if a caller would lose a right, or without `may_lift` escape a `deny`.
+        Raises InvalidArgument if a caller would lose a right.
         """
         warnings = []
         # The outcome by the rules before and the policies after, which the members of a group often share.
@@ -88,11 +84,6 @@ class RankedGrants:
                 raise errors.InvalidArgument(
                     f"nothing was changed, because only the most specific rule applies, and {caller.name} "
                     f"would lose {loss}. Allow writing too, or leave it as it is"
-                )
-            if lifted and not may_lift:
-                raise errors.InvalidArgument(
-                    f"nothing was shared, because that would override what a policy denies {caller.name}: "
-                    "upgrade all members of the cluster first"
                 )
             if loss:
                 warnings.append(f"{caller.name} has lost {loss}")

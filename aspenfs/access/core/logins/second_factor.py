@@ -27,7 +27,6 @@ from aspenfs.access.core.logins.lockout import Lockouts
 from aspenfs.access.core.logins.method import Login, LoginRefusal, MethodContext
 from aspenfs.access.core.tokens.digests import StoredRandomKey
 from aspenfs.errors import Reason
-from aspenfs.state_machine.levels import SECOND_FACTOR
 from aspenfs.state_machine.retry import Retry
 
 STEP_S: Final = 30  # with six digits and SHA-1, the only parameters that all apps support
@@ -92,9 +91,6 @@ class SecondFactors:
         return self.has(name) or self.is_required
 
     async def require(self, is_required: bool) -> None:
-        """Raises UpgradeNeeded while a member would not enforce it."""
-        if is_required:
-            await self._require_level()
         await self._storage.commit({_REQUIRED: b"1" if is_required else None})
 
     async def status(self, name: str) -> dict[str, int]:
@@ -106,7 +102,6 @@ class SecondFactors:
 
     async def challenge(self, login: Login, issuer: str = "") -> Challenge:
         """Returns the challenge for a login's code. With the `issuer` that apps show, it has a new key."""
-        await self._require_level()
         key = self.new_key() if issuer else ""
         unsigned = Challenge(
             self._context.mount().accessor, login.alias, self._now_s + CHALLENGE_S, issuer, key
@@ -187,10 +182,6 @@ class SecondFactors:
     @property
     def _now_s(self) -> int:
         return self._context.clock.time_ns() // 10**9
-
-    async def _require_level(self) -> None:
-        if self._context.require_level is not None:
-            await self._context.require_level(SECOND_FACTOR)
 
     async def _sign(self, challenge: Challenge, login: Login) -> str:
         """Signs all fields of a challenge but the last, which is the signature itself.

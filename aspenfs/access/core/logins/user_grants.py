@@ -18,11 +18,10 @@ from typing import Final, NamedTuple
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.decision import UNRESTRICTED, Subject, decide
-from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.logins import grant_texts, names
 from aspenfs.access.core.logins.grant_effects import GrantJudge, NamedCaller, kept_out_warnings
 from aspenfs.access.core.logins.grant_paths import check_is_secret
-from aspenfs.access.core.logins.grant_texts import ADDITIVE, READS, RELEASED, WRITES, GrantForm, GrantLine
+from aspenfs.access.core.logins.grant_texts import ADDITIVE, READS, WRITES, GrantForm, GrantLine
 from aspenfs.access.core.logins.ranked_grants import RankedGrants
 from aspenfs.access.core.logins.users import ID_MAX, USERS_MAX, UnixUser, UnixUsers, changed_rule
 from aspenfs.access.core.mounts import MountTable
@@ -31,9 +30,7 @@ from aspenfs.access.core.policies.policy_store import ROWS, PolicyStore
 from aspenfs.access.core.request import JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.storage import GuardedChanges, SealedStorage
 from aspenfs.errors import Reason
-from aspenfs.state_machine.levels import ADDITIVE_RULES, NAMED_GRANTS
 from aspenfs.state_machine.retry import Retry
-from aspenfs.state_machine.store import Store
 
 _VERBS: Final = frozenset({"allow", "disallow"})
 
@@ -54,7 +51,6 @@ class UserGrants:
 
     def __init__(
         self,
-        store: Store,
         users: UnixUsers,
         user_rows: SealedStorage,
         policies: PolicyStore,
@@ -68,7 +64,6 @@ class UserGrants:
         self._users = users
         self._user_rows = user_rows
         self._judge = judge
-        self._store = store
         self._policies = policies
         self._policy_rows = policy_rows
 
@@ -81,12 +76,7 @@ class UserGrants:
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         data = request.data
         if not data.keys() & _VERBS:
-            if data.get("account"):
-                await self._store.require_level(NAMED_GRANTS)
             return await self._users.handle(request)
-        wants_named_grant = "allow" in data and data.get("account")
-        if wants_named_grant and not await IdentityIndex(self._store).reaches(NAMED_GRANTS):
-            data = {**data, "account": ""}  # below that feature level, a grant is bound to the number alone
         subject = Subject(request.caller, await self._policies.acl(request.caller))
         retry = Retry()
         for path in fields.texts(data, "secrets"):
@@ -130,15 +120,12 @@ class UserGrants:
     async def _form(self, subject: Subject, path: str, data: JSON) -> GrantForm:
         """Returns the form of the lines that a request adds (`grant_texts.py`).
 
-        They are additive, with two exceptions. Below the feature level for that, all have the released form.
-        And for a single user, a line is ranked where only that lets it override a `deny`; a trial draft shows
-        where.
+        They are additive. But for a single user, a line is ranked where only that lets it override a `deny`;
+        a trial draft shows where.
         """
         if "allow" not in data:
             return ADDITIVE
         draft, _ = await self._planned(subject, path, data, ADDITIVE)
-        if not await IdentityIndex(self._store).reaches(ADDITIVE_RULES):
-            return RELEASED
         if draft.wanted.uid is None:
             return ADDITIVE
         callers = [caller.identity for caller in await self._served(draft)]
@@ -271,7 +258,7 @@ class GrantDraft:
         data: JSON,
         users: Iterable[UnixUser],
         is_taken: Callable[[str], bool],
-        form: GrantForm = RELEASED,
+        form: GrantForm = ADDITIVE,
     ) -> None:
         # With both verbs, "allow" is taken, and "disallow" is refused below as an unknown field.
         verb = min(data.keys() & _VERBS)

@@ -88,35 +88,6 @@ def as_formerly_read(text: str) -> str:
     return _BARE_CR.sub(" ", text)
 
 
-def is_new_syntax(text: str) -> bool:
-    """Whether release 0.2.0 would misread or refuse a valid policy.
-
-    It would for a template other than the name and the id, an object among the values of a parameter, or a
-    comment that ends at a bare CR.
-    """
-    if any({*_TEMPLATE.findall(path)} - {_NAME, _ID} for path, _, _ in _paths(hcl.parse(text))):
-        return True
-    if any(_lists_object(body) for _, body, _ in _paths(hcl.parse(text))):
-        return True
-    try:
-        return read(as_formerly_read(text)) != read(text)
-    except errors.InvalidArgument:
-        return True
-
-
-def _lists_object(rule: HclBody) -> bool:
-    """Whether a rule has an object among the allowed or denied values of a parameter."""
-    for item in rule.items:
-        if item.keys[0] not in ("allowed_parameters", "denied_parameters"):
-            continue
-        for body in _bodies(item.value, item.line, item.keys[0]):
-            for parameter in body.items:
-                values = parameter.value if isinstance(parameter.value, list) else []
-                if any(isinstance(value, HclBody) for value in values):
-                    return True
-    return False
-
-
 def shown(value: object) -> str:
     """Returns a parameter's value as text for comparison. As for engines, 1 equals "1", and true "true"."""
     return value if isinstance(value, str) else json.dumps(value, sort_keys=True, default=str)
@@ -223,7 +194,7 @@ def _is_additive(said: Mapping[str, HclItem]) -> bool:
     item = said.get("additive")
     if item is None:
         return False
-    if item.value is not True:  # `false` would pass the check of the feature level, and break older members
+    if item.value is not True:
         refuse(item.line, "additive can only be true; leave it out otherwise")
     if _allows(said) & DENY:
         refuse(item.line, "an additive rule cannot deny")

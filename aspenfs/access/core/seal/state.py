@@ -30,7 +30,6 @@ from aspenfs.access.core.seal.share_sets import (
 from aspenfs.access.core.storage import ENTRIES, ENTRIES_END
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
-from aspenfs.state_machine.levels import SAFE_PASSES
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import (
     EQUAL,
@@ -472,14 +471,8 @@ class Seal:
     async def rotate(self) -> int:
         """Adds a term to the keyring for all new rows, and returns it.
 
-        Raises Conflict if another node changes the keyring, or if a rotation during resealing is unsafe for
-        an old member.
+        Raises Conflict if another node changes the keyring.
         """
-        if self.is_resealing and not self._store.alone and self._store.level < SAFE_PASSES:
-            raise errors.Conflict(
-                "rows are being re-encrypted, and a member with release 0.2.0 or older could lose them by "
-                "a second rotation: wait until `aspen status` shows no pass, or upgrade all members"
-            )
         return await self._change_keyring("rotated")
 
     async def drop_term(self, term: int) -> int:

@@ -12,8 +12,6 @@ from aspenfs.access.core import fields
 from aspenfs.access.core.audit.records import Audit
 from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.unsealed import UnsealedCore
-from aspenfs.state_machine.levels import AUDIT_DEVICES
-from aspenfs.state_machine.store import Store
 
 DEVICE: Final = "file"
 _DESCRIPTION: Final = "the audit trail of each host, always on"
@@ -27,7 +25,7 @@ async def list_devices(audit: Audit, opened: UnsealedCore) -> SecretsResponse:
 
 
 async def handle_device(
-    store: Store, audit: Audit, opened: UnsealedCore, request: SecretsRequest, name: str
+    audit: Audit, opened: UnsealedCore, request: SecretsRequest, name: str
 ) -> SecretsResponse:
     if request.operation is SecretsOperation.READ:
         if (shown := (await _all(audit, opened)).get(f"{name}/")) is None:
@@ -48,7 +46,6 @@ async def handle_device(
         raise errors.InvalidArgument(
             "options.file_path: must be a single *.log file below /var/log or in /tmp"
         )
-    await store.require_level(AUDIT_DEVICES)
     await opened.audit_devices.change(name, {"description": description, "file_path": path})
     return DONE
 

@@ -60,7 +60,6 @@ class SystemEngine:
         self._status = status
         self._audit = audit
         self._members = members
-        self._store = store
         self._opened = opened
         self._close = close
         self._rekey_handler = RekeyHandler(seal, entropy, opened)
@@ -173,7 +172,7 @@ class SystemEngine:
             case "audit":
                 return await audit_devices.list_devices(self._audit, opened)
             case "audit/{path*}":
-                return await audit_devices.handle_device(self._store, self._audit, opened, request, name)
+                return await audit_devices.handle_device(self._audit, opened, request, name)
             case "audit-hash/{path*}":
                 return await audit_devices.hash_input(opened, name, data)
 
@@ -181,15 +180,15 @@ class SystemEngine:
             case "mounts":
                 return SecretsResponse(data=await mount_requests.list_mounts(opened, ""))
             case "mounts/{path*}":
-                return await mount_requests.handle_mount(self._store, opened, request, "", name)
+                return await mount_requests.handle_mount(opened, request, "", name)
             case "mounts/{path*}/tune":
-                return await mount_requests.handle_tune(self._store, opened, request, name)
+                return await mount_requests.handle_tune(opened, request, name)
             case "auth":
                 return SecretsResponse(data=await mount_requests.list_mounts(opened, AUTH))
             case "auth/{path*}":
-                return await mount_requests.handle_mount(self._store, opened, request, AUTH, name)
+                return await mount_requests.handle_mount(opened, request, AUTH, name)
             case "auth/{path*}/tune":
-                return await mount_requests.handle_tune(self._store, opened, request, AUTH + name)
+                return await mount_requests.handle_tune(opened, request, AUTH + name)
             case "remount":
                 return await mount_requests.remount(opened, data)
             case "remount/status/{migration_id}":

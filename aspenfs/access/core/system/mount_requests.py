@@ -26,8 +26,6 @@ from aspenfs.access.core.request import (
 )
 from aspenfs.access.core.unsealed import UnsealedCore
 from aspenfs.errors import Reason
-from aspenfs.state_machine.levels import FIRST, LOGINS
-from aspenfs.state_machine.store import Store
 
 AUTH: Final = "auth/"
 _TTLS: Final = ("default_lease_ttl", "max_lease_ttl")
@@ -44,7 +42,7 @@ async def list_mounts(opened: UnsealedCore, prefix: str) -> dict[str, JSON]:
 
 
 async def handle_mount(
-    store: Store, opened: UnsealedCore, request: SecretsRequest, prefix: str, name: str
+    opened: UnsealedCore, request: SecretsRequest, prefix: str, name: str
 ) -> SecretsResponse:
     """Reads, adds or removes a mount: sys/auth/NAME if `prefix` is `AUTH`, or else sys/mounts/NAME."""
     path = prefix + name
@@ -53,7 +51,7 @@ async def handle_mount(
     if path.startswith(AUTH) and not prefix:  # that would bypass the policies and the sudo of sys/auth
         raise errors.InvalidArgument(f"{path}/ is reserved for auth methods: use sys/{path}")
     if request.operation is not SecretsOperation.DELETE:
-        await opened.mount(await _new_mount(store, opened, path, request.data))
+        await opened.mount(_new_mount(opened, path, request.data))
     elif name.endswith("/tune") and path not in await opened.mounts.table():
         raise errors.NotSupported("unsupported operation: this path supports read, update")
     elif (removed := await opened.mounts.remove(path)) is not None:
@@ -61,9 +59,7 @@ async def handle_mount(
     return DONE
 
 
-async def handle_tune(
-    store: Store, opened: UnsealedCore, request: SecretsRequest, path: str
-) -> SecretsResponse:
+async def handle_tune(opened: UnsealedCore, request: SecretsRequest, path: str) -> SecretsResponse:
     mount = await _existing(opened, path)
     data = request.data
     if request.operation is SecretsOperation.READ:
@@ -71,9 +67,7 @@ async def handle_tune(
         options = {"options": shown["options"]} if shown["options"] else {}
         locks = shown["config"].pop(lockout.SETTING, {})
         return SecretsResponse(data={**shown["config"], **locks, "description": mount.description, **options})
-    if mount.type == "identity":  # for personal tokens; older releases cannot read a table that has it
-        await store.require_level(LOGINS)
-    config = {**_config(data), **await _lockout(store, mount.type, mount.tuning.lockout or {}, data)}
+    config = {**_config(data), **_lockout(mount.type, mount.tuning.lockout or {}, data)}
     new_options = _options(data)
     tuned = _tuned_options(opened, mount, new_options) if new_options else None
     description = fields.text(data, "description") if data.get("description") is not None else None
@@ -98,7 +92,7 @@ def _tuned_options(opened: UnsealedCore, mount: EngineMount, given: Options) -> 
     return mount.options
 
 
-async def _new_mount(store: Store, opened: UnsealedCore, path: str, data: JSON) -> EngineMount:
+def _new_mount(opened: UnsealedCore, path: str, data: JSON) -> EngineMount:
     kind = fields.text(data, "type")
     options = _options(data)
     engines = {name: engine for name, engine in sorted(opened.engine_types.items()) if not engine.built_in}
@@ -106,7 +100,7 @@ async def _new_mount(store: Store, opened: UnsealedCore, path: str, data: JSON) 
         (engine.settle for name, engine in engines.items() if kind in (name, *engine.aliases)), None
     )
     if settle is not None:
-        kind, options = await settle(store, kind, options)
+        kind, options = settle(kind, options)
     possible = METHODS if path.startswith(AUTH) else engines
     if kind not in possible:
         raise errors.InvalidArgument(
@@ -115,9 +109,7 @@ async def _new_mount(store: Store, opened: UnsealedCore, path: str, data: JSON) 
     if options and settle is None:
         raise errors.InvalidArgument(f"options.version: {kind} has no versions; leave it out")
     sent_config = _object(data, "config")
-    config = {**_config(sent_config), **await _lockout(store, kind, {}, sent_config)}
-    if possible[kind].level > FIRST:
-        await store.require_level(possible[kind].level)
+    config = {**_config(sent_config), **_lockout(kind, {}, sent_config)}
     description = fields.text(data, "description", "") or fields.text(sent_config, "description", "")
     return EngineMount(path, kind, "", description, options, config)
 
@@ -152,13 +144,12 @@ def _config(data: JSON) -> JSON:
     return settings
 
 
-async def _lockout(store: Store, kind: str, former: JSON, data: JSON) -> JSON:
+def _lockout(kind: str, former: JSON, data: JSON) -> JSON:
     """Returns the mount setting for the lockout if a request changes it, else nothing."""
     sent = _object(data, lockout.SETTING)
     if all(value in (None, "") for value in sent.values()):
         return {}
     settings = lockout.changed_settings(kind, former, sent)
-    await store.require_level(LOGINS)
     return {lockout.SETTING: settings}
 
 

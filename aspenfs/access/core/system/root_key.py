@@ -17,7 +17,6 @@ from aspenfs.access.core.storage import ENTRIES
 from aspenfs.access.core.system.rekey import shares_response, whole_share
 from aspenfs.access.core.tokens import batch_tokens
 from aspenfs.access.core.unsealed import TOKENS
-from aspenfs.state_machine.levels import ROOT_REPLACEMENT
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import delete
 
@@ -49,7 +48,6 @@ class RootKeyHandler:
         shares = fields.integer(data, "secret_shares", 5)
         threshold = fields.integer(data, "secret_threshold", min(3, shares))
         parts, check = await self._seal.keys.ask("next_shares", shares, threshold, self._seal.needed().root)
-        await self._store.require_level(ROOT_REPLACEMENT)
         return shares_response(parts, {"check": check.hex()})
 
     async def replace(self, data: JSON) -> SecretsResponse:
@@ -68,7 +66,6 @@ class RootKeyHandler:
         if check.hex() != self.status()["check"]:
             if not current:
                 raise errors.InvalidArgument("missing keys: send enough of the current key shares")
-            await self._store.require_level(ROOT_REPLACEMENT)
             recipients, missed = await self._members.recipients() if self._members is not None else ([], {})
             await self._seal.replace_root(current, new, check, openers, recipients, [delete(_BATCH_KEY)])
         return SecretsResponse(data={**self.status(), "sealed_members": missed})

@@ -10,15 +10,12 @@ from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.service.holders import Holder, resolve
 from aspenfs.access.service.inventory import Held
 from aspenfs.features.client_mounts.service.registry import Registry
-from aspenfs.state_machine.levels import CLIENT_OWNERS
 
 
 async def find_owner(core: AccessCore, name: object) -> str:
     """Returns the id of the enabled entity that has this name, or "" for None. Raises if there is none."""
     if name is None:
         return ""
-    if core.store.level < CLIENT_OWNERS and not core.store.alone:
-        raise errors.UpgradeNeeded(f"--owner needs feature level {CLIENT_OWNERS}: upgrade all members first")
     owner = await resolve(core, str(name))
     if owner is None or not (owner.is_exact and owner.holder.ids):
         raise errors.NotFound(

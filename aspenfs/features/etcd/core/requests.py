@@ -138,11 +138,11 @@ def _overlap(keys: set[bytes], spans: Sequence[dict[str, Any]]) -> bool:
 # --- compares ---
 
 
-def store_compare(compare: Any, *, has_ranges: bool = False) -> dict[str, Any] | None:
+def store_compare(compare: Any) -> dict[str, Any] | None:
     """Returns a compare in the form of the control socket, or None if the store cannot evaluate it."""
     field, _, target = _TARGETS[compare.target]
     operand = getattr(compare, field)
-    if not target or (compare.range_end and not has_ranges):
+    if not target:
         return None
     if target != "value" and operand < 0:
         return None

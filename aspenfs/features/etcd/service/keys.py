@@ -21,7 +21,6 @@ from aspenfs.features.etcd.core.requests import KEY, LEASE, VALUE, Row, key_valu
 from aspenfs.features.etcd.core.status import EtcdError, StatusCode, invalid, unimplemented
 from aspenfs.features.etcd.service.daemon_link import DaemonLink
 from aspenfs.limits import MIB, TXN_ATTEMPTS_MAX, TXN_OPS_MAX
-from aspenfs.state_machine.levels import LARGE_TXNS
 from aspenfs.state_machine.swap_files import is_swap_file
 
 RESPONSE_BYTES_MAX: Final = 256 * MIB  # of the rows that one request collects
@@ -221,8 +220,7 @@ class KeyService:
 
     async def txn(self, request: Any) -> Any:
         requests.check_txn(request)
-        has_ranges = self._link.view["level"] >= LARGE_TXNS
-        compares = [requests.store_compare(compare, has_ranges=has_ranges) for compare in request.compare]
+        compares = [requests.store_compare(compare) for compare in request.compare]
         is_read_only = _is_read_only(request)
         if is_read_only or None in compares or any(map(_needs_reads, (*request.success, *request.failure))):
             return await self._planned_txn(request, is_read_only=is_read_only)
@@ -378,9 +376,7 @@ class KeyService:
             if not requests.holds(compare, row):
                 plan.guards.append(requests.unchanged(row))
                 return False
-        # Guards for single keys need no feature level, which a node alone would have to raise.
-        is_wide = self._link.view["level"] >= LARGE_TXNS or len(plan.guards) + 2 * len(rows) >= TXN_OPS_MAX
-        if len(rows) > 1 and is_wide:  # the compare holds for any of these keys, as long as one is left
+        if len(rows) > 1:  # the compare holds for any of these keys, as long as one is left
             none_newer = {"target": "mod", **keys, "operator": "<", "operand": plan.revision + 1}
             plan.guards += requests.unchanged(rows[0]), none_newer
             return True

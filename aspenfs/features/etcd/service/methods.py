@@ -274,7 +274,6 @@ class _Methods:
             "node": store.node_id,
             "leader": view.leader,
             "term": view.term,
-            "level": store.level,
             "failing": self._resources.failing(),
             "revision": store.engine.committed_revision,
             "members": [

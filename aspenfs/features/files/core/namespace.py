@@ -428,8 +428,6 @@ class Namespace:
             row = record.value if kind == DIRECTORY else b""
             remover = UNKNOWN_REMOVER._replace(uid=uid) if identify is None else identify(ino)
             removed_ns = self.volume.corrected(now)  # or a clock that is behind would end the item at once
-            if self.store.level < levels.TRASH_USERS:
-                remover = remover._replace(uid=None)
             item = trash_rows.TrashItem(
                 ino, removed_ns, parent, name, removed_ns + retention_ns, is_replaced, 0, row, remover
             )

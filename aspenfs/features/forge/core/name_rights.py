@@ -16,7 +16,6 @@ from aspenfs.access.core.router import AccessCore
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.policy import read_settings
 from aspenfs.features.forge.core.scopes import CHECKS_PATH, PATH
-from aspenfs.state_machine.levels import GIVEN_UP_NAMES
 from aspenfs.state_machine.types import Operation, prefix_end, put
 
 _PATHS: Final = (f"{PATH}/{{}}", f"{CHECKS_PATH}/{{}}", f"events/{PATH}/{{}}", f"events/{PATH}/{{}}/*")
@@ -54,7 +53,7 @@ class NameRights:
 
         A rename or deletion must store them. A cluster without secrets has no tokens, and needs no record.
         """
-        if self._core.seal.config is None or not (self._store.alone or self._store.level >= GIVEN_UP_NAMES):
+        if self._core.seal.config is None:
             return []
         start = _prefix(name)
         earlier = [key for key, _ in self._store.range(start, prefix_end(start), keys_only=True)]

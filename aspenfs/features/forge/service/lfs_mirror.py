@@ -17,7 +17,6 @@ from aspenfs.features.forge.service.pack_verification import DiskSource
 from aspenfs.features.forge.service.scratch import scratch_in
 from aspenfs.limits import CHUNK_BYTES_MAX
 from aspenfs.seams import Clock
-from aspenfs.state_machine import levels
 
 
 class LfsMirror:
@@ -45,9 +44,8 @@ class LfsMirror:
         wanted = await lfs.lacking(repository, named)
         for group in copying.groups(wanted):
             try:
-                await repository.store.require_level(levels.LFS)
                 cause = await self._fetch_group(group, clock) or cause
-            except (errors.NoSpace, errors.UpgradeNeeded) as error:
+            except errors.NoSpace as error:
                 cause = str(error)
         missing = await lfs.lacking(repository, wanted)
         return copying.describe_missing(missing, cause) if missing else ""

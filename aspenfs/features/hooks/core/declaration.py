@@ -19,7 +19,6 @@ from aspenfs.features.hooks.core.toml_table import TomlTable
 from aspenfs.features.topics import api as topics
 from aspenfs.limits import KIB
 from aspenfs.outgoing.url import Url, is_proxy, parse_url
-from aspenfs.state_machine import levels
 from aspenfs.stored.rollback import is_scratch
 from aspenfs.unfinished_text import is_above_tables, settled_toml
 
@@ -109,7 +108,6 @@ class HookDeclaration:
     handler: Handler
     timeout_s: float
     retry: RetryPolicy
-    level: int = levels.FIRST  # the feature level from which on every member can read its settings
     editor_files: bool = False  # it gets the events of editors' swap files and backups
 
     @property
@@ -150,19 +148,19 @@ def parse(text: str, *, editor_files: bool = False) -> HookDeclaration:
     return _declaration(TomlTable.parse(text), editor_files=editor_files)
 
 
-def check_start(text: str) -> int:
-    """Checks a file that is still being written, and returns the feature level that it needs so far.
+def check_start(text: str) -> None:
+    """Checks a file that is still being written.
 
     It raises only the errors that no further text could mend.
     """
     _check_size(text)
     if (lines := settled_toml(text)) is None:
-        return levels.FIRST
+        return
     table = TomlTable.parse(lines)
     if is_above_tables(lines):
         table.values.setdefault("events", ["kv.write"])
     _complete_handler(table)
-    return _declaration(table, editor_files=False).level
+    _declaration(table, editor_files=False)
 
 
 def _complete_handler(table: TomlTable) -> None:
@@ -205,41 +203,19 @@ def _declaration(table: TomlTable, *, editor_files: bool) -> HookDeclaration:
             "wait_for_receiver",
             f"applies only to webhooks and forwards; with {kinds[0]}, raise retry.attempts instead",
         )
-    # Each setting that an older release could not read raises the feature level that the hook needs.
-    has_new_retry = "jitter" in retry_table.values or max(retry.delay_s, retry.delay_s_max) > _HOUR_S
-    webhook = table.table("webhook").values
-    level = levels.HOOK_SETTINGS if has_new_retry or _has_new_webhook_fields(webhook) else levels.FIRST
-    if any(map(_matches_only_conditions, table.texts("events"))):
-        level = levels.CONDITION_HOOKS
-    if "text" in webhook:
-        level = levels.CHAT_HOOKS
     selection = _selection(table)
-    level = max(level, selection.level)
     where = dict(_filters(table.table("where"), ""))
     if "editor_files" in table.values:
         editor_files = table.flag("editor_files")
-        level = levels.EDITOR_FILES
     elif _names_editor_files(selection.prefix, where):
         editor_files = True
-    if "wait_for_receiver" in retry_table.values:
-        level = levels.WAITING_HOOKS
     return HookDeclaration(
         selection,
         where,
         _HANDLERS[kinds[0]](table.table(kinds[0])),
         table.seconds("timeout", 30.0, TIMEOUT_HOURS_MAX),
         retry,
-        level,
         editor_files,
-    )
-
-
-def _has_new_webhook_fields(webhook: Mapping[str, object]) -> bool:
-    """Returns whether a webhook's table uses fields or values that release 0.2.0 would refuse."""
-    return bool(
-        webhook.keys() - {"url", "secret"}
-        or isinstance(webhook.get("secret"), list)
-        or str(webhook.get("url")).startswith("http://")
     )
 
 
@@ -260,10 +236,6 @@ def _names_editor_files(prefix: str, where: Mapping[str, tuple[str, ...]]) -> bo
     # Each pattern becomes a name that it matches: *.sw? becomes .x.swp.
     examples = [pattern.replace("*", ".x").replace("?", "p") for pattern in patterns]
     return any(is_scratch(name.encode()) for name in (prefix, *examples))
-
-
-def _matches_only_conditions(pattern: str) -> bool:
-    return all(name.startswith("condition.") for name in EventSelection([pattern]).types)
 
 
 def _selection(table: TomlTable) -> EventSelection:

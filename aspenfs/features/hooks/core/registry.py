@@ -111,10 +111,10 @@ class HookRegistry:
         """Creates a hook or replaces its declaration. Returns whether the hook is new.
 
         A new hook begins at `start`, by default with the next event; an existing one keeps its cursor. Raises
-        InvalidArgument, TooLarge, NoSpace or UpgradeNeeded.
+        InvalidArgument, TooLarge or NoSpace.
         """
         key = rows.key(DECLARATION, declaration.check_name(name))
-        await self.store.require_level(declaration.parse(text).level)
+        declaration.parse(text)  # refuses an invalid one
         await self.store.barrier()
         if self.store.get(key) is None:
             self._check_room()
@@ -139,7 +139,7 @@ class HookRegistry:
     async def _append_once(self, name: str, added: str, now_ns: int) -> None:
         former = self.text(name)
         text = former + added
-        await self.store.require_level(declaration.parse(text).level)
+        declaration.parse(text)  # refuses an invalid one
 
         def change(progress: HookProgress) -> HookProgress:
             # Each new declaration rewrites the progress too, so the transaction's condition covers this one.
@@ -152,7 +152,7 @@ class HookRegistry:
 
     async def check_start(self, name: str, text: str) -> None:
         """Raises the error of `declare` for an unfinished text, if nothing that follows could prevent it."""
-        await self.store.require_level(declaration.check_start(text))
+        declaration.check_start(text)
         if self.store.get(rows.key(DECLARATION, name)) is None:
             self._check_room()
 

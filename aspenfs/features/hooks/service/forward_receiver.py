@@ -102,7 +102,6 @@ class ForwardReceiver:
             "created_ns": now_ns,
             "expires_ns": now_ns + ttl_s * 10**9,
         }
-        await self._store.require_level(2)
         if not (await self._store.txn([absent(key)], [put(key, msgpack.packb(row))])).succeeded:
             raise errors.AlreadyExists(
                 f"there is a ticket called {name}: revoke it, or choose another name"

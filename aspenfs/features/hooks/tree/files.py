@@ -134,7 +134,7 @@ class HookFiles:
 
         Like all of cluster/, they stay readable without a majority.
         """
-        if self._store.level > 1 and self._registry.stream.view().leader:
+        if self._registry.stream.view().leader:
             with suppress(errors.NoQuorum):
                 await self._store.barrier()
 

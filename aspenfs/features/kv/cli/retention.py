@@ -65,13 +65,9 @@ def _retention_line(answer: Mapping[str, Any]) -> str:
     if not answer["retention_s"]:
         return f"the history keeps only {minimum}"
     duration = exact_time(answer["retention_s"] * 1000)
-    if not answer["in_force"]:
-        return f"the history lasts {duration} from feature level 10 on, and keeps {minimum} until then"
     return f"the history lasts {duration}, as far as it has room"
 
 
 def _reach_line(answer: Mapping[str, Any]) -> str:
-    if answer["since_s"] is None:
-        return "no exact undo is possible below feature level 9"
     since = local_time(answer["since_s"] * 10**9)
     return f"an exact undo is possible from {since} on, which is revision {answer['revision']}"

@@ -7,7 +7,7 @@ from aspenfs.control.command import Call, Command
 from aspenfs.features.kv.service.rpc import int_param
 from aspenfs.host.setting import CLUSTER, DEFAULT, Setting
 from aspenfs.seams import Clock
-from aspenfs.state_machine import levels, retention
+from aspenfs.state_machine import retention
 from aspenfs.state_machine.reach import reach_of
 from aspenfs.state_machine.store import Store
 
@@ -33,17 +33,14 @@ async def _show(store: Store, clock: Clock, call: Call) -> dict[str, Any]:
     reach = reach_of(state, clock.time_ns())
     return {
         "retention_s": retention.retention_s(state),
-        "in_force": store.level >= levels.LONG_HISTORY,
+        "in_force": True,  # release 0.10.0 has this field, and scripts may read it
         "revision": reach and reach.revision,
         "since_s": reach and reach.since_s,
     }
 
 
 async def _set(store: Store, clock: Clock, call: Call) -> dict[str, Any]:
-    """Sets `retention_s`, and returns like `_show`.
-
-    It needs no feature level, so that an operator can shorten the history before the last member's upgrade.
-    """
+    """Sets `retention_s`, and returns like `_show`."""
     operation = retention.setting(int_param(call.params, "retention_s"))
     outcome = await store.txn([], [operation])
     await store.committed(outcome.revision)

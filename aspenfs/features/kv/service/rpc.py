@@ -38,7 +38,7 @@ from aspenfs.seams import Clock
 from aspenfs.state_machine import types
 from aspenfs.state_machine.history import check_value
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.levels import LARGE_TXNS, NEW_KEY_MODES
+from aspenfs.state_machine.levels import NEW_KEY_MODES
 from aspenfs.state_machine.new_modes import NEW_MODE, with_new_mode_applied
 from aspenfs.state_machine.store import REVISION, Dedup, Store
 from aspenfs.state_machine.symlinks import MODE, as_regular_file
@@ -151,11 +151,6 @@ def _compare(body: Any) -> Compare:
     if "start" in body and "key" not in body:
         return types.compare_each(*key_range(body), _TARGETS[target], operator, operand)
     return _TARGETS[target], operator, _key(body), operand
-
-
-def _lacks_level(store: Store, compares: Sequence[Compare]) -> bool:
-    """Whether a compare of each key in a range needs a feature level that the cluster does not have yet."""
-    return store.level < LARGE_TXNS and any(compare[0] == types.EACH for compare in compares)
 
 
 def _operation(body: Any) -> Operation:
@@ -301,28 +296,8 @@ class KeyMethods:
         # The store keeps a write's result for a retry. A read can simply run again, and may be large.
         is_remembered = any(operation[0] not in _READS for operation in chain(then, else_))
         dedup = dedup_of(call.params, call.client) if is_remembered else None
-        result = await self.run(compares, then, else_, dedup)
+        result = await self._store.txn(compares, then, else_, dedup=dedup)
         return await self.answer(call, result, then if result.succeeded else else_)
-
-    async def run(
-        self,
-        compares: Sequence[Compare],
-        then: Sequence[Operation],
-        else_: Sequence[Operation],
-        dedup: Dedup | None,
-    ) -> TxnResult:
-        """Runs a transaction. A node alone raises its feature level if the transaction needs that."""
-        store = self._store
-        if _lacks_level(store, compares):
-            await store.require_level(LARGE_TXNS)
-        try:
-            return await store.txn(compares, then, else_, dedup=dedup)
-        except errors.TxnTooLarge as error:
-            can_raise_level = error.level and store.is_only_member  # `level` is the one that would allow it
-            if not can_raise_level:
-                raise
-            await store.require_level(error.level)
-        return await store.txn(compares, then, else_, dedup=dedup)
 
     async def answer(self, call: Call, result: TxnResult, ran: Sequence[Operation]) -> Any:
         """Waits for the commit of a transaction whose branch `ran`, and answers as `txn` describes."""
@@ -362,8 +337,6 @@ class KeyMethods:
             return False
         try:
             compares, then, else_ = self.transaction(params, umask_of(params))
-            if compares and _lacks_level(store, compares):
-                return False
             for operation in then + else_:
                 if operation[0] in _READS:
                     return False

@@ -209,7 +209,7 @@ class _UserKeys:
                 return TxnResult(store.revision, holds, [store.get(operation[1]) for operation in branch])
             proposal = [_THEN if holds else _ELSE, *branch]
             try:
-                result = await self._keys.run(list(checked.guards), proposal, [_ABORT], dedup)
+                result = await store.txn(list(checked.guards), proposal, [_ABORT], dedup=dedup)
             except errors.LeaseNotFound:
                 continue  # if it was the user's lease, the next check reports that
             if not result.succeeded:

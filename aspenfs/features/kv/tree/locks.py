@@ -19,7 +19,6 @@ from aspenfs import errors
 from aspenfs.features.kv.tree.attributes import LOCK, int_attribute
 from aspenfs.features.kv.tree.inodes import FileInode, creation
 from aspenfs.file_locks.manager import Locks
-from aspenfs.state_machine.levels import RENAMED_LOCKS
 from aspenfs.state_machine.types import Record
 from aspenfs.vfs.locks.check import LockCheck
 from aspenfs.vfs.locks.table import Lock
@@ -75,7 +74,7 @@ class KeyLocks:
         async def check() -> None:
             nonlocal before, number
             await self._mount.wait_invalidated(inode.ino)
-            present = record() if self.locks.store.level >= RENAMED_LOCKS else None
+            present = record()
             if before and present and lock_number(present) != lock_number(before):
                 before, number = present, lock_number(present)
                 raise errors.Conflict("the key's lock was replaced during the request")

@@ -20,7 +20,6 @@ import hashlib
 from typing import Final
 
 from aspenfs.features.kv.tree.attributes import CTIME, DIRECTORY_MODE, GID, MODE, MTIME, UID, int_attribute
-from aspenfs.state_machine import levels
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Attributes, Operation, Record, put
 
@@ -43,11 +42,9 @@ def mode_since(marker: Record) -> int:
     return marker.mod_revision
 
 
-def same_mode(marker: Record | None, changes: Attributes, store: Store) -> dict[str, int | bytes | str]:
+def same_mode(marker: Record | None, changes: Attributes) -> dict[str, int | bytes | str]:
     """Returns the attributes to send with `changes` that leave mode and owner alone."""
     if marker is None:
-        return {}
-    if store.level < levels.MODE_AGES and not store.is_only_member:
         return {}
     return {MODE_SINCE: f"{_fields({**marker.attributes, **changes})}:{mode_since(marker)}"}
 

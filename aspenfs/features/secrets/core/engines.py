@@ -9,7 +9,6 @@ from aspenfs.features.secrets.core.pki import PkiEngine
 from aspenfs.features.secrets.core.plain_keys import MOUNT, PlainKeys
 from aspenfs.features.secrets.core.ssh.engine import SshEngine
 from aspenfs.features.secrets.core.transit import TransitEngine
-from aspenfs.state_machine.levels import SSH_ENGINE
 
 _OF_AUTHORITY: Final = (
     ExposedRows("ca", "keys of certificate authorities", "create new authorities, and stop trusting these"),
@@ -17,9 +16,7 @@ _OF_AUTHORITY: Final = (
 )
 ENGINES: Final = {
     "kv": EngineType(
-        lambda it: mount_options.engine(
-            it.mount, it.storage, it.clock, lambda: it.tuned().default_s, lambda: it.store.level
-        ),
+        lambda it: mount_options.engine(it.mount, it.storage, it.clock, lambda: it.tuned().default_s),
         first_path="secret",
         aliases=tuple(mount_options.ALIASES),
         settle=mount_options.settle,
@@ -41,7 +38,6 @@ ENGINES: Final = {
     ),
     "ssh": EngineType(
         lambda it: SshEngine(it.storage, it.clock, it.entropy, it.work, it.tuned),
-        SSH_ENGINE,
         exposed=_OF_AUTHORITY,
     ),
     "keys": EngineType(lambda it: PlainKeys(it.store, it.clock), built_in=MOUNT),

@@ -1,26 +1,19 @@
 """The directories without a value that one mount shows or hides.
 
 A path is a directory while names lie below it, or if mkdir(2) has stored it (`core/kv/directories.py`).
-Programs expect any directory to last until rmdir(2), so each mount records the difference. That includes
-what mkdir(2) makes below `levels.SECRET_DIRECTORIES`. The daemon's successor inherits it.
+Programs expect any directory to last until rmdir(2), so each mount records the difference. The daemon's
+successor inherits it.
 """
 
 from collections.abc import Callable
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.state_machine.levels import FOLDER_TIMES, SECRET_DIRECTORIES
+from aspenfs.state_machine.levels import FOLDER_TIMES
 from aspenfs.state_machine.store import Store
 
 EMPTY_MAX: Final = 10_000  # directories, until the next mount
 CLIENT_EMPTY_MAX: Final = 1_000  # of one client mount
-
-
-async def stores_directories(store: Store) -> bool:
-    """Returns whether mkdir(2) may store a directory. A single node rises to the level for that."""
-    if store.is_only_member:
-        await store.require_level(SECRET_DIRECTORIES)
-    return store.level >= SECRET_DIRECTORIES
 
 
 async def stores_times(store: Store) -> bool:

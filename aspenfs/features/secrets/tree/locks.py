@@ -21,7 +21,6 @@ from aspenfs.features.secrets.core.kv.rows import Fence
 from aspenfs.features.secrets.core.plain_keys import MOUNT as KEYS
 from aspenfs.features.secrets.tree.key_names import as_bytes
 from aspenfs.file_locks.manager import Locks
-from aspenfs.state_machine.levels import RENAMED_LOCKS
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.locks.check import LOCK_CHECK, NO_CHECK, LockCheck
@@ -173,16 +172,11 @@ class SecretLocks:
 
         The number is 0 unless locks must follow. If the key has no locks, the compares hold while that lasts.
         """
-        store = self.manager.store
         number = self.key_number(path)
         if number is None:
             return 0, []
         if not self.manager.is_in_use(number):
             return 0, self.manager.while_unused(number)
-        if store.is_only_member:
-            await store.require_level(RENAMED_LOCKS)
-        if store.level < RENAMED_LOCKS:
-            return 0, []
         return number, []
 
     @asynccontextmanager

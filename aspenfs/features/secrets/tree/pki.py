@@ -43,7 +43,7 @@ from aspenfs.features.secrets.tree.engine_view import (
     public_file,
 )
 from aspenfs.features.secrets.tree.request_files import SubmissionFile
-from aspenfs.state_machine import levels, slots
+from aspenfs.state_machine import slots
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
 
@@ -209,21 +209,11 @@ class PkiView(EngineView):
                 raise errors.AccessDenied(path)
 
     async def _further_names(self, authorizer: Authorizer, role: str, name: str) -> NameFields | None:
-        """Returns the request for a directory's name, or None if that is only a common name.
-
-        Raises UpgradeNeeded while a member could not renew such a certificate.
-        """
+        """Returns the request for a directory's name, or None if that is only a common name."""
         if self._core is None or not authorizer.may(SecretsOperation.UPDATE, f"{self._mount}/issue/{role}"):
             return None
-        store = self._core.store
-        is_below_level = store.level < levels.CERTIFICATE_NAMES
-        names = await directory_names.request_for(
-            self._pki, role, name, authorizer.identity, prefers_plain=is_below_level
-        )
-        if names == directory_names.plain_request(name):
-            return None
-        await store.require_level(levels.CERTIFICATE_NAMES)
-        return names
+        names = await directory_names.request_for(self._pki, role, name, authorizer.identity)
+        return None if names == directory_names.plain_request(name) else names
 
     def _packed(
         self,

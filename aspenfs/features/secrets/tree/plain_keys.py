@@ -21,7 +21,7 @@ from aspenfs.features.secrets.core.kv.directories import StoredDirectories
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, Source
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
 from aspenfs.features.secrets.tree import key_folders
-from aspenfs.features.secrets.tree.empty_directories import stores_directories, stores_times
+from aspenfs.features.secrets.tree.empty_directories import stores_times
 from aspenfs.features.secrets.tree.engine_view import (
     VALUE_NAME,
     EngineView,
@@ -478,11 +478,10 @@ class PlainKeysView(EngineView, WrittenView):
         if not authorizer.may_create_below(policy_path):
             authorizer.require(SecretsOperation.CREATE, ExactPath(policy_path))
         with authorizer.record(SecretsOperation.CREATE, self._listing_path(prefix)):
-            is_stored = self._core is not None and await stores_directories(self._core.store)
             if self._stays(path) or await self.exists(as_text(prefix[:-1])):
                 raise errors.AlreadyExists(path)
             await key_folders.set_mode(self._folders, authorizer, prefix, mode, has_made_it=True)
-            if not is_stored:
+            if self._core is None:
                 return self._directories.make(path)
             await self._stored.make(_row_path(path), authorizer.identity)
 

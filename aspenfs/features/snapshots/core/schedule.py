@@ -18,7 +18,7 @@ from aspenfs import errors
 from aspenfs.cluster_time import run_deletions, run_renewals
 from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX, Catalog
 from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
-from aspenfs.state_machine.snapshots import KEYSPACE, LEVEL, NAMED
+from aspenfs.state_machine.snapshots import KEYSPACE, NAMED
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import EQUAL, Record, compare_mod_revision, delete, exists, put
 
@@ -98,10 +98,8 @@ def _unpack(row: Record | None) -> Schedule:
 
 
 async def change(catalog: Catalog, keep: Mapping[str, int]) -> None:
-    """Sets the schedule. Snapshots of a period that it no longer has stay. Raises UpgradeNeeded."""
+    """Sets the schedule. Snapshots of a period that it no longer has stay."""
     store = catalog.store
-    if keep:
-        await store.require_level(LEVEL)
     last_s = {period: at for period, at in read(store).last_s.items() if period in keep}
     row = put(KEY, msgpack.packb(Schedule(keep, catalog.clock.time_ns() // 10**9, last_s)))
     await store.committed((await store.txn([], [row if keep else delete(KEY)])).revision)

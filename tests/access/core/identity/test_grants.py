@@ -13,7 +13,6 @@ from tests.support.secrets.people import (
     believing,  # noqa: F401 – a fixture
     rule,
     suspend_commits,
-    with_older_member,
 )
 from tests.support.trio_loop import in_trio
 
@@ -55,23 +54,6 @@ async def test_simultaneous_grants_to_a_group_all_hold_until_its_policy_is_taken
     await at.write("identity/group/name/ops", policies=[])
     await at.write(GRANTS, name="@ops", allow=["c"])
     assert await at.readable(ann) == ["c"]
-
-
-@in_trio
-async def test_a_ranked_grant_hides_no_right_that_a_login_gives():
-    at = await Place().start()
-    with_older_member(at.store)
-    await at.write("sys/policies/acl/wide", policy=rule("x/*", "read", "update"))
-    await at.write("sys/auth/userpass", type="userpass")
-    await at.write("auth/userpass/users/ann", password="a long password", token_policies="wide")
-    with pytest.raises(errors.InvalidArgument, match="would lose update on x/y"):
-        await at.write(GRANTS, name="userpass:ann", allow=["x/y"])
-    name = (await at.write(GRANTS, name="userpass:Ann", allow=["a"]))["name"]
-    await at.group("ops", member_entity_ids=[(await at.read(f"identity/entity/name/{name}"))["id"]])
-    with pytest.raises(errors.InvalidArgument, match="would lose update on x/y"):
-        await at.write(GRANTS, name="@ops", allow=["x/y"])
-    ann = await at("update", "auth/userpass/login/ann", {"password": "a long password"})
-    assert await at.readable(ann.auth) == ["a"]
 
 
 @in_trio

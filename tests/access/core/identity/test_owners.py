@@ -179,15 +179,6 @@ async def test_a_mention_follows_its_person_through_a_rename():
 
 
 @in_trio
-async def test_a_name_stays_literal_while_a_member_has_an_older_release():
-    at = await Company().start()
-    at.store.is_only_member = False
-    await at.entity("ann")
-    await at.rename("ann", "anna")
-    assert (at.store.level, at.settings.writers[0], at.settings.named_ns) == (4, "ann", 0)
-
-
-@in_trio
 async def test_a_new_user_of_a_name_is_another_person():
     at = await Company().start()
     await at.write("sys/auth/userpass", type="userpass")
@@ -237,7 +228,6 @@ async def test_a_role_can_be_disabled_on_a_node_without_identities():
     at = await Company().init()
     await at.role()
     auth = await at.job()
-    assert at.store.level == 1
     await at.write(f"identity/entity/id/{auth['entity_id']}", disabled=True)
     with pytest.raises(errors.AccessDenied, match="disabled"):
         await at.readable(auth)

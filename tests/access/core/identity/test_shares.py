@@ -7,7 +7,7 @@ from aspenfs.access.core.identity.names import UNIX
 from aspenfs.access.core.logins.grant_texts import READS, WRITES
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.core.system.status import NodeDescription
-from tests.support.secrets.people import ACCOUNT, Place, believing, rule, with_older_member  # noqa: F401
+from tests.support.secrets.people import ACCOUNT, Place, believing, rule  # noqa: F401
 from tests.support.trio_loop import in_trio
 
 # The route and the fields by which each kind of holder gets a grant. All of them serve the account `daemon`.
@@ -105,37 +105,6 @@ async def test_a_page_makes_no_exception_and_the_command_can_afterwards():
     await team.change("person", disallow=["x/db"])
     await team.change("person", allow=["x/db"])
     assert await team.rights("x/db") == {*READS}
-
-
-@pytest.mark.parametrize("holder", HOLDERS)
-@in_trio
-async def test_beside_an_older_member_a_grant_has_the_released_form_and_keeps_it(holder):
-    team = await Team.with_policy(rule("secret/*", "deny"))
-    upgrade = team.store.require_level
-    with_older_member(team.store)
-    with pytest.raises(errors.UpgradeNeeded):
-        await team.write("sys/policies/acl/new", policy='path "a" { additive = true }')
-    with pytest.raises(errors.InvalidArgument, match="would override what a policy denies"):
-        await team.change("group", allow=DB, only_add=True)
-    answer = await team.change(holder, allow=DB, write=True)
-    assert "exception to a deny" in answer.warnings[0]
-    await upgrade(8)
-    await team.change(holder, allow=DB, write=True)
-    stored = await team.read(f"sys/policies/acl/{answer.data['rules'][0]['name']}")
-    assert stored["policy"] == "".join(rule(path, *WRITES) for path in (*DB, "secret/undelete/db"))
-
-
-@in_trio
-async def test_the_check_of_the_released_form_yields_for_each_rule_of_a_member():
-    pauses = []
-
-    async def sleep(seconds):
-        pauses.append(seconds)
-
-    team = await Team.with_policy("".join(rule(f"x/{number}") for number in range(100)), sleep=sleep)
-    with_older_member(team.store)
-    await team.change("group", allow=["y"])
-    assert len(pauses) > 100
 
 
 @pytest.mark.parametrize("written", [rule("other"), rule("secret/*", "deny")], ids=["additive", "exception"])

@@ -10,7 +10,6 @@ from aspenfs.access.core.logins import challenge, failed_logins, userpass
 from aspenfs.access.core.logins.challenge import Challenge
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.service import revocation
-from aspenfs.state_machine.levels import SECOND_FACTOR
 from tests.support.secrets import totp
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import run
@@ -145,22 +144,6 @@ def test_a_required_factor_leaves_the_password_nothing_but_the_enrolment():
         await refused(ann.send(f"{FACTOR}/remove", code=ann.code(1)), "is required")
         await ann("update", ANN, {"token_bound_cidrs": "10.0.0.0/8"})
         await refused(ann.send(f"{FACTOR}/enroll", code=ann.code(1)), "invalid")
-
-    run(main)
-
-
-def test_nobody_gets_a_factor_while_an_older_member_would_ignore_it(monkeypatch):
-    async def older(level):
-        if level >= SECOND_FACTOR:
-            raise errors.UpgradeNeeded("older")
-
-    async def main():
-        ann = Ann()
-        monkeypatch.setattr(ann.store, "require_level", older)
-        await ann.start(enrolled=False)
-        for request in (ann.enroll(), ann("update", FACTOR, {"required": True})):
-            with pytest.raises(errors.UpgradeNeeded):
-                await request
 
     run(main)
 

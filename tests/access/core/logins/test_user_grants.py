@@ -10,7 +10,7 @@ from aspenfs.access.core.logins.users import UnixUsers
 from aspenfs.access.core.system.status import NodeDescription
 from aspenfs.access.core.unsealed import USERS
 from tests.support.secrets.cores import Secrets
-from tests.support.secrets.people import rule, suspend_commits, with_older_member
+from tests.support.secrets.people import rule, suspend_commits
 from tests.support.trio_loop import in_trio
 
 RULE, POLICY = "auth/unix/users/user-ann", "sys/policies/acl/user-ann"
@@ -143,31 +143,6 @@ def effects(response):
         (one["path"], *one["hosts"], *one["except"]): len(one["capabilities"])
         for one in response.data["effects"]
     }
-
-
-@pytest.mark.parametrize(
-    ("holder", "wider"), [({"uid": 7}, "a/*"), ({"gid": 7}, "a/*"), ({"uid": 7, "hosts": "x"}, "+/b/c")]
-)
-@in_trio
-async def test_a_ranked_read_that_would_hide_a_right_to_write_changes_nothing(holder, wider):
-    secrets = await Secrets().init()
-    with_older_member(secrets.store)
-    await secrets("update", "sys/policies/acl/wide", {"policy": rule(wider, "read", "update")})
-    await secrets("update", "auth/unix/users/other", {**holder, "policies": "wide"})
-    revision = secrets.store.revision
-    with pytest.raises(errors.InvalidArgument, match=r"would lose update on a/b/. \(policy wide"):
-        await change(secrets, allow="a/b/*")
-    assert secrets.store.revision == revision
-    await change(secrets, allow="a/b/*", write=True)
-
-
-@in_trio
-async def test_a_ranked_grant_to_a_group_hides_no_right_of_its_users():
-    secrets = await Secrets(node=NodeDescription(uids_with_gid=lambda gid: [7])).init()
-    with_older_member(secrets.store)
-    await change(secrets, allow="a/*", write=True)
-    with pytest.raises(errors.InvalidArgument, match="uid 7 would lose"):
-        await secrets("update", "auth/unix/users/group-9", {"gid": 9, "allow": "a/b"})
 
 
 @in_trio

@@ -325,14 +325,10 @@ def test_a_bare_cr_ends_a_comment_and_a_line() -> None:
         AclPolicy.parse("p", BARE_CR + "\r\nwrong = 1")
 
 
-def test_a_policy_that_older_members_would_misread_waits_for_them() -> None:
+def test_a_stored_policy_that_is_valid_only_as_it_was_formerly_read_still_holds() -> None:
     async def main() -> None:
         storage = bench().storage
-        policies = PolicyStore(storage, lambda: False)
-        for text in (BARE_CR, 'path "a" { allowed_parameters = { n = [{ a = 1 }] } }'):
-            with pytest.raises(errors.InvalidArgument, match="upgrade all members"):
-                await policies.write("p", text)
-        await policies.write("p", BARE_CR.replace("\r", "\r\n"))
+        policies = PolicyStore(storage)
         await storage.commit({"policy/old": b'# one\rcomment!\npath "a" { capabilities = ["read"] }'})
         assert (await policies.acl(CallerIdentity(name="", policies=["old"]))).allows(
             SecretsOperation.READ, "a"

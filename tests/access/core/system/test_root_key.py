@@ -227,19 +227,6 @@ async def test_a_request_takes_effect_once_and_its_shares_never_return():
         await members.replace(**first | {"keys": members.shares})
 
 
-@in_trio
-async def test_a_replacement_of_the_root_key_waits_for_the_feature_level():
-    async def refuse(level):
-        raise errors.UpgradeNeeded(f"level {level}")
-
-    members = await Members().start()
-    data = await members.prepared()
-    members["a"].store.require_level = refuse
-    for path in ("shares", "replace"):
-        with pytest.raises(errors.UpgradeNeeded, match="level 5"):
-            await members["a"]("update", f"sys/root-key/{path}", data)
-
-
 @pytest.mark.parametrize("loser", ["replaced", "rival"])
 @pytest.mark.parametrize("rival", ["rotated", "share_anew", "wrap_root"])
 @in_trio

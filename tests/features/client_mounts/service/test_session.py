@@ -11,7 +11,7 @@ from aspenfs import errors, limits
 from aspenfs.features.client_mounts.core.export import ExportPath
 from aspenfs.features.client_mounts.service.calls import ClientCall
 from aspenfs.features.client_mounts.service.handlers import content, dispatch, opens
-from aspenfs.features.client_mounts.service.session import HANDLES_MAX, LOCKS_MAX, Opened, Session
+from aspenfs.features.client_mounts.service.session import LOCKS_MAX, Opened, Session
 from aspenfs.vfs.locks.table import Lock, without_range
 from aspenfs.vfs.tree import OpenFile
 
@@ -35,17 +35,15 @@ def test_a_loss_is_reported_again_if_its_answer_may_have_ended_with_the_connecti
     trio.run(content.fsync, call, 1, False)
 
 
-@pytest.mark.parametrize(("level", "most"), [(6, HANDLES_MAX), (7, 9000)])
-def test_opens_under_way_count_as_open_files(level: int, most: int, caplog) -> None:
+def test_opens_under_way_count_as_open_files(caplog) -> None:
     session = Session(Mock(), b"key", b"salt", 1)
-    session.member.files.tree.store = Mock(level=level, is_only_member=False)
     session.grant = Mock(**{"stored.export.open_files": 9000})
-    session.handles.update(dict.fromkeys(range(most - 1), opened(1)))
+    session.handles.update(dict.fromkeys(range(8999), opened(1)))
     for _ in range(2):  # a failure gives its room back
         with pytest.raises(errors.TooManyFiles), session.opening(), session.opening():
             pass
     with session.opening():
-        assert caplog.text.count(f"may open only {most} files") == 1
+        assert caplog.text.count("may open only 9000 files") == 1
 
 
 @pytest.mark.parametrize("files", [1, LOCKS_MAX // limits.LOCKS_MAX])

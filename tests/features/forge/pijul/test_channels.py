@@ -79,18 +79,6 @@ async def test_a_refused_push_changes_nothing(team, monkeypatch):
 
 
 @in_team
-async def test_no_repository_is_made_while_a_member_would_misread_it(team, monkeypatch):
-    async def require_level(level):
-        if level > 5:  # of release 0.4.0
-            raise errors.UpgradeNeeded("n2 is too old")
-
-    monkeypatch.setattr(team.store, "require_level", require_level)
-    with pytest.raises(errors.UpgradeNeeded):
-        await created(team)
-    assert team.forge.names() == ["r"]
-
-
-@in_team
 async def test_simultaneous_pushes_all_arrive(team):
     pijul, samples = await created(team), [made_up(str(number)) for number in range(6)]
     await pijul.set_channel("dev", Channel(bytes(16)), ANN, is_new=True)

@@ -158,7 +158,6 @@ async def test_checkouts_and_the_last_check_are_not_restored_and_go_with_a_repos
     def passing_keys() -> list[bytes]:
         return [key for key in one.keys() if key.startswith(kinds)]  # noqa: SIM118 – not a dict
 
-    assert await checkouts.try_to_replicate(one.repository)
     await checkouts.set_head(one.repository, 1000, b"ref: refs/heads/secret")
     await checkouts.set_checked_out(one.repository, 1000, checkouts.CheckedOut(b"", bytes(32), 1), b"index")
     await one.store.txn([], [put(rows.LAST_CHECK + one.repository.id, b"report")])

@@ -11,7 +11,6 @@ from aspenfs import errors
 from aspenfs.events.core.envelope import StreamEvent
 from aspenfs.features.hooks.core.chat_line import FIELD_CHARS_MAX
 from aspenfs.features.hooks.core.declaration import parse
-from aspenfs.state_machine import levels
 
 PIECES = [
     *'`\\\n\r"*_ &\0\udcff)',
@@ -53,7 +52,6 @@ def test_fields_of_each_kind_are_shown():
     assert posted("<https://x/{data.a}|{data.a}>", a="b/c d") == "<https://x/b/c%20d|`b/c d`>"
     assert len(posted("{data.a}", a="<" * 9999)) == FIELD_CHARS_MAX + 3
     assert "missed the events of revisions `1` to `2`" in posted("x", "gap", from_revision=1, to_revision=2)
-    assert hook("x").level == levels.CHAT_HOOKS
 
 
 @pytest.mark.parametrize(

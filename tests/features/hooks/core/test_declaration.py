@@ -9,7 +9,6 @@ from aspenfs import errors
 from aspenfs.events.core.envelope import GAP, StreamEvent
 from aspenfs.features.hooks.core import allowlist
 from aspenfs.features.hooks.core.declaration import RetryPolicy, parse
-from aspenfs.state_machine import levels
 
 ON = 'events = ["kv.*"]\n'
 GOOD = ON + 'topic.name = "t"\n'
@@ -79,18 +78,6 @@ def test_jitter_takes_up_to_half_off_a_pause_but_not_off_the_receivers() -> None
     retry = parse(GOOD + 'retry = {delay = "8h", max_delay = "24h", jitter = true}').retry
     assert [retry.pause_s(3, 0, chance) / 3600 for chance in (0, 1)] == [24, 12]
     assert (retry.pause_s(1, 30_000, 1), RetryPolicy().pause_s(1, 0, 1)) == (30_000, 1)
-
-
-def test_only_the_settings_that_the_previous_release_lacks_need_a_higher_level() -> None:
-    old = [GOOD + 'retry.max_delay = "1h"', HOOK + '"https://a/?b"']
-    new = [
-        GOOD + 'retry.delay = "2h"',
-        GOOD + "retry.jitter = false",
-        HOOK + '"http://a"',
-        CALL + "dead_on = []",
-        ON + 'webhook = {url = "https://a", secret = ["secret/a"]}',
-    ]
-    assert [parse(text).level for text in old + new] == [1] * 2 + [4] * 5
 
 
 def test_the_host_file_of_the_docs_allows_what_it_names_and_no_more() -> None:
@@ -163,14 +150,8 @@ def test_a_sealed_node_drops_no_event_for_want_of_the_mounts_name(where: str) ->
     assert not wants("other", "db")
 
 
-@pytest.mark.parametrize(("pattern", "level"), [("condition.*", 7), ("*.raise", 7), ("*", levels.FIRST)])
-def test_a_hook_on_conditions_waits_until_all_members_know_them(pattern, level):
-    assert parse(f'events = ["kv.*", "{pattern}"]\ntopic.name = "t"').level == level
-
-
 @pytest.mark.parametrize("pattern", ["*", "forge.*", "forge.*ed", "forge.check.*", "forge.check.reported"])
 def test_only_a_hook_that_names_results_of_checks_gets_them(pattern):
     hook = parse(f'events = ["kv.*", "{pattern}"]\ntopic.name = "t"')
     is_named = "check" in pattern
     assert hook.wants(StreamEvent("forge.check.reported", "forge/r/checks/1", {})) == is_named
-    assert hook.level == (levels.CHECK_HOOKS if is_named else levels.FIRST)

@@ -408,7 +408,6 @@ async def test_a_receiver_pauses_its_hook_and_the_event_waits_for_a_resume(scene
         )
 
     await registry.declare("h", TEXT + "retry.jitter = true", 0)
-    assert registry.store.level == 4
     await registry.store.txn([], [put(b"k/a", b"1")])
     running = scene.running(scene.members[0], gone_once)
     with patch("aspenfs.features.hooks.service.worker.log"), trio.move_on_after(60):

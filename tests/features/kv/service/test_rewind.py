@@ -175,8 +175,6 @@ async def test_below_level_nine_the_history_has_the_rows_of_earlier_releases():
     first = await keys.write(folder(b"app/", 0o700), put(b"k/app/a", b"v"))
     ((_, row),) = keys.store.all_rows().items(b"\0r", b"\0s")
     assert (b"d/app/" in row.value, row.attributes) == (False, {})
-    with pytest.raises(errors.UpgradeNeeded):
-        await keys.rewind(first)
     await keys.store.require_level(levels.FOLDER_HISTORY)
     with pytest.raises(errors.NotFound):
         await keys.rewind(first)

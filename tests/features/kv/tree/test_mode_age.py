@@ -4,9 +4,6 @@ from types import SimpleNamespace
 
 from aspenfs.features.kv.tree.attributes import stamp
 from aspenfs.features.kv.tree.mode_age import mode_since, new_mode, same_mode
-from aspenfs.state_machine import levels
-
-UPGRADED = SimpleNamespace(level=levels.MODE_AGES, is_only_member=False)
 
 
 def marker(*changes):
@@ -16,20 +13,19 @@ def marker(*changes):
 
 
 def test_a_record_that_two_chmods_have_overtaken_is_void():
-    late = same_mode(marker(), {}, UPGRADED)
+    late = same_mode(marker(), {})
     assert mode_since(marker({}, {}, late)) == 1
     assert mode_since(marker({"mode": 0o700} | new_mode(1), {"mode": 0o755} | new_mode(2), late)) == 4
 
 
-def test_a_chmod_by_an_older_release_voids_the_record_and_none_is_made_beside_one():
-    assert mode_since(marker(same_mode(marker(), {}, UPGRADED), {"mode": 0o777})) == 3
-    assert not same_mode(marker(), {}, SimpleNamespace(level=levels.MODE_AGES - 1, is_only_member=False))
+def test_a_chmod_by_an_older_release_voids_the_record():
+    assert mode_since(marker(same_mode(marker(), {}), {"mode": 0o777})) == 3
 
 
 def test_closing_and_reopening_by_an_older_release_voids_the_record():
     changes = []
     for now in (10, 20):
-        changes.append(stamp(now) | same_mode(marker(*changes), stamp(now), UPGRADED))
+        changes.append(stamp(now) | same_mode(marker(*changes), stamp(now)))
     assert mode_since(marker(*changes)) == 1
     changes += {"mode": 0o700, "ctime": 30}, {"mode": 0o755, "ctime": 40}
     assert mode_since(marker(*changes)) == 5

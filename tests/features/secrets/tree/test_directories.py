@@ -11,7 +11,6 @@ from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.core.storage import ENTRIES, ENTRIES_END
 from aspenfs.features.secrets.core.kv.directories import StoredDirectories
 from aspenfs.features.secrets.tree.tree import SecretsTree
-from aspenfs.state_machine.memory_store import MemoryStore
 from tests.features.secrets.tree.user import AREAS, User, as_root
 
 each_engine = pytest.mark.parametrize("mount", ["secret", "old", "keys"])
@@ -165,20 +164,6 @@ def test_a_removed_directory_returns_with_a_secret_and_leaves_no_name_without_it
             await root.api("delete", f"secret/metadata/gone/{name}")
         assert not [key for key, _ in root.api.store.range(ENTRIES, ENTRIES_END) if b"gone" in key]
 
-    as_root(main)
-
-
-@pytest.mark.parametrize("mount", ["secret", "keys"])
-def test_beside_an_older_member_a_directory_stays_on_its_mount(mount, monkeypatch):
-    async def main(root):
-        revision = root.api.store.revision
-        await root.mkdir(f"{mount}/a")
-        assert (await root.names(mount), await elsewhere(root).names(mount)) == (["a"], [])
-        await root.rmdir(f"{mount}/a")
-        assert root.api.store.revision == revision
-
-    monkeypatch.setattr(MemoryStore, "is_only_member", False)
-    monkeypatch.setattr(MemoryStore, "level", 5)
     as_root(main)
 
 

@@ -5,7 +5,6 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from aspenfs import errors
-from aspenfs.state_machine import levels
 from aspenfs.vfs.tree import SetAttr
 from tests.features.secrets.core.pki.place import certificate
 from tests.features.secrets.tree.user import as_root
@@ -14,8 +13,7 @@ WEB = {"allowed_domains": "example.com,app,other.org", "allow_subdomains": True,
 ANY_TEXT = {"cn_validations": "disabled"}
 
 
-async def prepare(root, role, level=levels.CERTIFICATE_NAMES, **constraints):
-    await root.api.store.require_level(level)
+async def prepare(root, role, **constraints):
     ca = {"common_name": "Example CA", "key_type": "ec", **constraints}
     await root.api("update", "pki/root/generate/internal", ca)
     await root.api("update", "pki/roles/web", {"key_type": "ec", "ttl": "1h", **role})
@@ -69,21 +67,6 @@ def test_role_and_issuer_limit_each_name(role, name, cause):
         await prepare(root, role, permitted_dns_domains="example.com")
         with pytest.raises(errors.InvalidArgument, match=cause):
             await root.mkdir(f"pki/roles/web/{name}")
-
-
-def test_only_a_name_that_was_refused_before_needs_the_feature_level():
-    @as_root
-    async def _(root):
-        await prepare(root, {"allow_any_name": True}, levels.CERTIFICATE_NAMES - 1)
-        await root.mkdir("pki/roles/web/10.0.0.5")
-        await root.mkdir("pki/roles/web/app")
-        assert await names_in(root, "app") == "app DN:app"
-        signer = await root.other({"pki/sign/web": "update"})
-        with pytest.raises(errors.AccessDenied):
-            await signer.mkdir("pki/roles/web/a,b")
-        assert root.api.store.level < levels.CERTIFICATE_NAMES
-        await root.mkdir("pki/roles/web/a,b")
-        assert root.api.store.level == levels.CERTIFICATE_NAMES
 
 
 @pytest.mark.parametrize("key_type", ["ec", "rsa", "ed25519"])

@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.features.secrets.tree.kv import KvSecretsView
 from aspenfs.features.secrets.tree.request_files import REQUEST_BYTES_MAX
 from aspenfs.features.secrets.tree.tree import SecretsTree
-from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import EQUAL, compare_create_revision
 from aspenfs.vfs.locks.check import guarded
 from aspenfs.vfs.tree import SetAttr, Usage
@@ -422,8 +422,7 @@ def test_empty_directories_are_bounded_and_a_secret_makes_room(monkeypatch: pyte
         await root.mkdir("secret/b")
 
     monkeypatch.setattr("aspenfs.features.secrets.tree.empty_directories.EMPTY_MAX", 1)
-    monkeypatch.setattr(MemoryStore, "is_only_member", False)  # beside an older member, none is stored
-    monkeypatch.setattr(MemoryStore, "level", 5)
+    monkeypatch.setattr(KvSecretsView, "make_directory", KvSecretsView.show_directory)  # so none is stored
     as_root(main)
 
 

@@ -15,6 +15,7 @@ from aspenfs.features.snapshots.core.history_disk import Disk
 from aspenfs.features.snapshots.core.history_space import HistorySpace
 from aspenfs.limits import MIB
 from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
+from aspenfs.state_machine.levels import LOWEST_SERVED
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import delete, put
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
@@ -36,6 +37,7 @@ class Site:
         self.clock = FakeClock()
         self.cluster_clock = ClusterClock(self.clock)
         self.store = MemoryStore(self.clock, FakeEntropy(), trio.Event)
+        self.store.engine.submit(self.store.engine.level_command(LOWEST_SERVED))
         self.history = FileHistory(Catalog(self.store, self.cluster_clock, no_pause), lambda revision: True)
         self.chunks = RefcountedChunks(self.store, self)
         self.live_bytes = 5000 * MIB

@@ -16,7 +16,6 @@ from aspenfs.features.files.core.quotas.rows import AMOUNT, NOTHING, limits_key,
 from aspenfs.features.files.core.rename import RENAME_LOCK
 from aspenfs.features.files.core.transaction import Transaction
 from aspenfs.limits import TXN_ATTEMPTS_MAX, TXN_OPS_MAX
-from aspenfs.state_machine import levels
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import (
     EQUAL,
@@ -60,7 +59,6 @@ class Quotas:
         """Sets a directory's limits: 0 for no limit, None to leave one unchanged. Raises NotSupported if
         quotas would nest.
         """
-        await self._store.require_level(levels.QUOTAS)
         retry = Retry("setting a quota: too many concurrent changes")
         while retry.attempt():
             change = self._begin()

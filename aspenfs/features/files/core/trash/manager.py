@@ -33,7 +33,6 @@ from aspenfs.features.files.core.trash import exemptions
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.core.trash.rows import TrashItem
 from aspenfs.limits import TRASH_LATE_MS, TRASH_LATE_SHARE, TXN_OPS_MAX
-from aspenfs.state_machine import levels
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import EQUAL, compare_mod_revision, delete, delete_range, prefix_end, put
 
@@ -56,14 +55,10 @@ class Trash:
 
     async def keep(self, retention_ns: int) -> None:
         """Sets the retention of names that are removed from now on; 0 turns the trash off."""
-        if retention_ns:
-            await self._store.require_level(levels.TRASH)
         setting = put(RETENTION_KEY, layout.I64(retention_ns)) if retention_ns else delete(RETENTION_KEY)
         await self._volume.txn([], [setting])
 
     async def set_early_expiry(self, is_on: bool) -> None:
-        if is_on:
-            await self._store.require_level(levels.TRASH_RULES)
         key = layout.EXPIRE_EARLY_KEY
         await self._volume.txn([], [put(key, b"") if is_on else delete(key)])
 
@@ -73,7 +68,6 @@ class Trash:
             raise errors.InvalidArgument("to exempt all of files/, run `aspen trash keep 0`")
         if path not in exemptions.exempt_paths(self._store):
             find_directory(self.names, path)
-            await self._store.require_level(levels.TRASH_RULES)
             await self._change_exemptions(lambda paths: paths | {path})
 
     async def end_exemption(self, path: bytes) -> None:

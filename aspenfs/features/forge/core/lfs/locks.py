@@ -16,7 +16,6 @@ from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.txn_builder import retry_of, unchanged
 from aspenfs.features.forge.core.validation import CONTROLS
-from aspenfs.state_machine import levels
 from aspenfs.state_machine.types import absent, delete, prefix_end, put
 
 LOCKS_MAX: Final = 10_000  # of a repository; git-lfs reads all of them before each push
@@ -48,7 +47,7 @@ def check_owner(repository: Repository, who: Principal) -> None:
 async def lock(repository: Repository, path: object, who: Principal, now_ns: int) -> tuple[LfsLock, bool]:
     """Locks a path. Returns its lock, and False if that existed already.
 
-    Raises NotPermitted, InvalidArgument, TooLarge if there are too many locks, and UpgradeNeeded.
+    Raises NotPermitted, InvalidArgument, and TooLarge if there are too many locks.
     """
     if not isinstance(path, str) or not 0 < len(path) <= PATH_CHARS_MAX or CONTROLS.search(path):
         raise errors.InvalidArgument(f"path: must be one line of 1 to {PATH_CHARS_MAX} characters")
@@ -56,7 +55,6 @@ async def lock(repository: Repository, path: object, who: Principal, now_ns: int
     store = repository.store
     key = _key(repository, _hash(path))
     new = LfsLock(path, who.name, now_ns)
-    await store.require_level(levels.LFS)
     retry = retry_of("the lock")
     while retry.attempt():
         if (held := of_path(repository, path)) is not None:

@@ -3,19 +3,16 @@ into the mount. `tree/bare/own_head.py` and `tree/bare/replicated_index.py` show
 """
 
 import zlib
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 import msgpack
 
-from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.refs import host_heads
 from aspenfs.features.forge.core.refs.host_heads import OwnHead
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.txn_builder import retry_of
 from aspenfs.limits import KIB
-from aspenfs.state_machine import levels
 from aspenfs.state_machine.types import Attributes, Compare, Operation, delete_range, exists, prefix_end, put
 
 _PART_BYTES: Final = 256 * KIB  # of an index, in one row and one step of the loop
@@ -37,20 +34,6 @@ class CheckedOut(NamedTuple):
 
     def has_same_files(self, other: "CheckedOut") -> bool:
         return self.tree == other.tree and self.digest == other.digest
-
-
-def are_replicated(repository: Repository) -> bool:
-    """Whether the cluster's feature level allows these rows."""
-    return repository.store.level >= levels.OWN_CHECKOUTS
-
-
-async def try_to_replicate(repository: Repository) -> bool:
-    """Raises the feature level for these rows, which a node alone does only on demand. Returns False while
-    a member is too old.
-    """
-    with suppress(errors.UpgradeNeeded):
-        await repository.store.require_level(levels.OWN_CHECKOUTS)
-    return are_replicated(repository)
 
 
 def head(repository: Repository, uid: int) -> bytes:
@@ -77,11 +60,8 @@ async def set_head(repository: Repository, uid: int, value: bytes, unborn_at: in
 
 def clear_heads(repository: Repository) -> list[Operation]:
     """Returns the operations after which all users see the default branch in HEAD again."""
-    operations = host_heads.end_all(repository)
-    if are_replicated(repository):
-        start = rows.OWN_HEAD + repository.id
-        operations.append(delete_range(start, prefix_end(start)))
-    return operations
+    start = rows.OWN_HEAD + repository.id
+    return [*host_heads.end_all(repository), delete_range(start, prefix_end(start))]
 
 
 def checked_out(repository: Repository, uid: int) -> CheckedOut | None:

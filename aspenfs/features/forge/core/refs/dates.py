@@ -15,7 +15,6 @@ from aspenfs.features.forge.core.branch_protection import symbolic_ref_chain
 from aspenfs.features.forge.core.names import HEADS
 from aspenfs.features.forge.core.ports import RefChange
 from aspenfs.features.forge.core.repository import Repository
-from aspenfs.state_machine import levels
 from aspenfs.state_machine.types import Attributes, Edit, Record, max_
 
 _MOVED: Final = "moved"
@@ -35,7 +34,7 @@ def moved_s(repository: Repository, name: bytes) -> int:
 def of_move(repository: Repository, name: bytes, now_ns: int) -> Attributes | None:
     """Returns the attributes for the next write of a ref's row."""
     store = repository.store
-    if not name.startswith(HEADS) or not (store.alone or store.level >= levels.BRANCH_DATES):
+    if not name.startswith(HEADS):
         return None
     row = store.get(rows.REF + repository.id + name)
     changes = store.get(rows.CHANGES + repository.id)

@@ -17,8 +17,6 @@ msgpack.
 - `g/I` id `e`, n, digest of the key of a thread: [its number, who has resolved it].
 - `g/I` id `e`, n, digest of `review state`: [whether it is a draft, the requested reviewers].
 
-The rows need feature level 4, because release 0.2.0 would leave them behind when it deletes a repository.
-
 An import gives nobody rights by accident. Authors have rights in their items, but an imported author such as
 `gitea:ann` or `migrated:ann` matches nobody: the names of accounts, entities and aliases cannot contain a
 colon, and those that the forge makes begin with `approle:` or `entity:`.
@@ -70,7 +68,6 @@ from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX
 from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
 from aspenfs.features.forge.core.validation import check_choice, check_label, check_line, check_text
 from aspenfs.limits import MIB
-from aspenfs.state_machine import levels
 from aspenfs.state_machine import types as kv
 
 VERSIONS_MAX: Final = 20  # of a patch, in one import: each takes a ref and a compare of one transaction
@@ -185,8 +182,7 @@ class Importer(IssueStore):
     async def begin(self, identity: str, address: str, last_number: int, *, adopt: bool) -> None:
         """Ties the repository to a source, and reserves the numbers up to `last_number` for its items.
 
-        Raises AlreadyExists if it has another source, or none unless `adopt`, and UpgradeNeeded below
-        `levels.FORGE_IMPORTS`.
+        Raises AlreadyExists if it has another source, or none unless `adopt`.
         """
 
         async def build(plan: TxnBuilder) -> None:
@@ -198,7 +194,6 @@ class Importer(IssueStore):
                 ).because(Reason.REPOSITORY_EXISTS)
             if known is not None and known[0] != identity:
                 raise errors.AlreadyExists(f"{name} was imported from another repository, at {known[1]}")
-            await self.store.require_level(levels.FORGE_IMPORTS)
             self._record(plan, _SOURCE, (identity, address))
             plan.operations.append(kv.merge(rows.COUNTS + self.repository.id, kv.max_(0, last_number)))
 
@@ -463,8 +458,6 @@ class Importer(IssueStore):
             is_open_patch = former.state == OPEN and former.revisions
             if is_unchanged or not is_open_patch:
                 return
-            if self.store.level < levels.DRAFTS:
-                await self.store.require_level(levels.DRAFTS)
             local = set(former.requested_reviewers)
             added = source_reviewers - recorded_reviewers - local
             removed = (recorded_reviewers - source_reviewers) & local
@@ -485,7 +478,7 @@ class Importer(IssueStore):
 
         try:
             await self._commit(build)
-        except (errors.UpgradeNeeded, errors.TooLarge) as error:
+        except errors.TooLarge as error:
             self.notes.append(f"the draft state and the requested reviewers of #{source_number}: {error}")
 
     async def finish(self, source_number: int, stamp: bytes) -> None:

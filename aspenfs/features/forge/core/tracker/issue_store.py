@@ -442,7 +442,7 @@ class IssueStore:
         plan.operations += [kv.put(key, value), kv.merge(activity, *edits)]
 
     def write_thread(self, plan: TxnBuilder, number: int, thread: ReviewThread) -> None:
-        """Adds the operation that creates or replaces a thread to `plan`. It needs `levels.REVIEWS`."""
+        """Adds the operation that creates or replaces a thread to `plan`."""
         plan.operations.append(kv.put(self._thread_key(number, thread.number), msgpack.packb(thread)))
 
 

@@ -11,7 +11,6 @@ from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.tracker.issue_store import IssueStore
 from aspenfs.features.forge.core.tracker.items import MERGED, OPEN, PATCH, ItemEvent, TrackerItem
 from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of
-from aspenfs.state_machine import levels
 
 
 def aiming_at_source(issues: IssueStore, base: TrackerItem) -> list[int]:
@@ -57,10 +56,9 @@ def _may_move(issues: IssueStore, patch: TrackerItem, branch: str) -> bool:
 
 
 async def retarget_stacked(issues: IssueStore, merged: TrackerItem, who: Principal, now_ns: int) -> None:
-    """Retargets each of `stacked_on` in a transaction of its own. It needs `levels.DRAFTS`."""
+    """Retargets each of `stacked_on` in a transaction of its own."""
     event = ItemEvent("retargeted", who.name, now_ns, {"old": merged.source, "new": merged.branch})
     for number in [stacked.number for stacked in stacked_on(issues, merged)]:
-        await issues.store.require_level(levels.DRAFTS)
         retry = retry_of("a patch")
         while retry.attempt():
             patch = issues.item(number)

@@ -23,7 +23,6 @@ from aspenfs.features.forge.web.authentication import Visitor
 from aspenfs.features.forge.web.downloads import send_range, while_connected
 from aspenfs.features.forge.web.smart.exchange import HttpExchange
 from aspenfs.limits import CHUNK_BYTES_MAX, HTTP_SMALL_BODY_BYTES
-from aspenfs.state_machine import levels
 from aspenfs.web.json_body import parse
 from aspenfs.web.worker import client_of
 
@@ -103,7 +102,6 @@ async def _batch(exchange: HttpExchange, visitor: Visitor, repository: Repositor
         raise errors.Conflict("hash_algo: only sha256 is supported")
     if operation == "upload":
         pusher(visitor, repository)
-        await repository.store.require_level(levels.LFS)
     request = exchange.request
     answers = []
     # Behind a proxy that ends TLS. The header changes only the answer to the client that has sent it.

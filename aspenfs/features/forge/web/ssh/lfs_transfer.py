@@ -30,7 +30,6 @@ from aspenfs.features.forge.web.smart import lfs
 from aspenfs.features.forge.web.smart.exchange import reason
 from aspenfs.features.forge.web.ssh.session import SshSession
 from aspenfs.limits import CHUNK_BYTES_MAX, HTTP_SMALL_BODY_BYTES
-from aspenfs.state_machine import levels
 
 _DELIMITER: Final = b"0001"
 _EXPIRED: Final = " expires-at=2000-01-01T00:00:00Z"  # for a missing object; the docstring above says why
@@ -134,7 +133,6 @@ class _Transfer:
             raise errors.Conflict("hash-algo: only sha256 is supported")
         if self._operation == "upload":
             lfs.pusher(visitor, repository)
-            await repository.store.require_level(levels.LFS)
         missing = set()
         for line in await self._read_lines():
             oid, size, *_ = *line.split(" "), ""

@@ -5,7 +5,7 @@
     r/<path>    an empty row after any rmdir(2), if deleted secrets below the path keep their history
 
 The second row hides the directory that this history would imply. Without it, a lock directory that has held
-a file could never be made again on another host. The caller checks the policies and the feature level.
+a file could never be made again on another host. The caller checks the policies.
 """
 
 from itertools import islice

@@ -7,7 +7,7 @@ Three things are specific to aspenfs:
 - The field `cas` of a deletion lets an undo spare a version that was written meanwhile.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
@@ -37,7 +37,6 @@ from aspenfs.features.secrets.core.kv.vault_metadata import read_versions
 from aspenfs.features.secrets.core.kv.versions import SecretVersion, VersionStore
 from aspenfs.host import exact_json
 from aspenfs.seams import Clock
-from aspenfs.state_machine.levels import FIRST
 
 CUSTOM_MAX: Final = 64  # fields of a secret's custom metadata
 CUSTOM_NAME_MAX: Final = 128  # bytes of such a field's name
@@ -79,10 +78,8 @@ class KvEngine(FolderEngine):
     `versions`.
     """
 
-    def __init__(
-        self, storage: EngineStorage, clock: Clock, level: Callable[[], int] = lambda: FIRST
-    ) -> None:
-        self.versions = VersionStore(storage, clock, level=level)
+    def __init__(self, storage: EngineStorage, clock: Clock) -> None:
+        self.versions = VersionStore(storage, clock)
         self.folders: KvFolders = KvFolders(self.versions, "data/")
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:

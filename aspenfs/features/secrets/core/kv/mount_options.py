@@ -1,7 +1,6 @@
 """The option `version` of a KV mount: its validation, its upgrade, and the engine that it selects.
 
-A mount of type `kv` is version 1 if its option `version` is "1", and version 2 otherwise. Release 0.2.0 would
-serve a mount of version 1 as version 2, past the deny rules of its policies, so it needs a feature level.
+A mount of type `kv` is version 1 if its option `version` is "1", and version 2 otherwise.
 """
 
 from collections.abc import Callable
@@ -15,8 +14,6 @@ from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
 from aspenfs.seams import Clock
-from aspenfs.state_machine.levels import FIRST, KV_VERSION_1
-from aspenfs.state_machine.store import Store
 
 ALIASES: Final = {"kv-v1": "1", "generic": "1", "kv-v2": "2"}
 
@@ -31,27 +28,18 @@ def kind_of(mount: EngineMount) -> str:
 
 
 def engine(
-    mount: EngineMount,
-    storage: EngineStorage,
-    clock: Clock,
-    default_ttl_s: Callable[[], int],
-    level: Callable[[], int] = lambda: FIRST,
+    mount: EngineMount, storage: EngineStorage, clock: Clock, default_ttl_s: Callable[[], int]
 ) -> SecretsEngine:
     if is_unversioned(mount):
         return UnversionedEngine(storage, clock, default_ttl_s)
-    return KvEngine(storage, clock, level)
+    return KvEngine(storage, clock)
 
 
-async def settle(store: Store, kind: str, options: Options) -> tuple[str, Options]:
-    """Returns the type and the options to store for a new mount.
-
-    Raises InvalidArgument for invalid options, and UpgradeNeeded if a member does not support version 1.
-    """
+def settle(kind: str, options: Options) -> tuple[str, Options]:
+    """Returns the type and the options to store for a new mount. Raises InvalidArgument."""
     version = _version(options, ALIASES.get(kind, "2"))
     if version != ALIASES.get(kind, version):
         raise errors.InvalidArgument(f"options.version: {version} contradicts the type {kind}")
-    if version == "1":
-        await store.require_level(KV_VERSION_1)
     return "kv", {**options, "version": version}
 
 

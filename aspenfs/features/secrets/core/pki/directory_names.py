@@ -21,17 +21,12 @@ NameFields = dict[str, str]  # those of a request that choose the certificate's 
 
 
 def plain_request(name: str) -> NameFields:
-    """Returns the only reading that release 0.9.0 knows."""
+    """Returns the reading in which the whole name is the common name."""
     return {"common_name": name}
 
 
-async def request_for(
-    mount: PkiMount, role_name: str, name: str, caller: CallerIdentity, *, prefers_plain: bool
-) -> NameFields:
-    """Returns the reading of `name` to send. If none is allowed, the engine will say why it refuses that one.
-
-    `prefers_plain` keeps a name's former meaning wherever that gave a certificate.
-    """
+async def request_for(mount: PkiMount, role_name: str, name: str, caller: CallerIdentity) -> NameFields:
+    """Returns the reading of `name` to send. If none is allowed, the engine will say why it refuses that."""
     plain = plain_request(name)
     role = await mount.role(role_name)
     authority = await mount.authority()
@@ -42,7 +37,7 @@ async def request_for(
     except errors.NotFound:
         return plain
     listed = _as_list(name.split(","))
-    readings = [plain, listed] if prefers_plain else [listed, plain]
+    readings = [listed, plain]
     # Only a name without a dot may stay out of the SANs, or it would escape the issuer's name constraints.
     is_client_name = role.client_flag and "." not in name and name != "localhost"
     if is_client_name:
@@ -53,7 +48,7 @@ async def request_for(
             role_checks.check(role, wanted, caller)
             constraints.check(wanted.extension(), limits)
             return reading
-    return listed if listed and not prefers_plain else plain
+    return listed or plain
 
 
 def _as_list(parts: Sequence[str]) -> NameFields | None:

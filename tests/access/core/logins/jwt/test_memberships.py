@@ -47,7 +47,7 @@ async def test_a_membership_expires_unless_a_login_confirms_it():
 
         assert await after(500) == "eng ops own"
         await node.configure(**issuer.browser_config(), groups_ttl="10m")
-        assert (await after(99), node.store.level) == ("eng ops own", 5)
+        assert await after(99) == "eng ops own"
         for _ in range(2):
             await node.login(issuer.token(groups=["eng", "ops"]))
             assert (await after(599), await after(1)) == ("eng ops own", "own")

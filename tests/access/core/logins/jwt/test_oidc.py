@@ -1,6 +1,5 @@
 """The login in a browser, with the issuer playing the browser too."""
 
-import json
 import re
 from urllib.parse import parse_qsl, urlsplit
 
@@ -250,18 +249,3 @@ async def test_each_request_of_a_login_takes_the_configured_proxy(tmp_path):
             await node.role(**ROLE, bound_claims={"groups": "ops"})
             assert await sign_in(node, issuer)
             assert (await node("read", "auth/jwt/config")).data["proxy_url"] == f"http://{place}"
-
-
-@in_trio
-async def test_older_releases_can_read_the_configuration_until_they_are_gone(monkeypatch):
-    async def at_level_4(_, level):
-        if level > 4:
-            raise errors.UpgradeNeeded
-
-    monkeypatch.setattr("aspenfs.state_machine.memory_store.MemoryStore.require_level", at_level_4)
-    async with configured() as (node, issuer):
-        with pytest.raises(errors.UpgradeNeeded):
-            await node.configure(**issuer.browser_config(), proxy_url="http://127.0.0.1:3128")
-        opened = node.core.opened()
-        row = await opened.storage_of((await opened.mounts.table())["auth/jwt"]).get("config")
-        assert "proxy_url" not in json.loads(row.value)

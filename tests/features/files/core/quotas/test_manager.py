@@ -153,18 +153,6 @@ async def test_nested_quotas_and_bad_requests_are_refused(a: Admin) -> None:
             await a.call(method, **params)
 
 
-def test_quotas_and_the_trash_wait_for_all_members_to_be_upgraded() -> None:
-    async def test(hosts: Hosts) -> None:
-        hosts.outdated = True
-        a, _ = await admins(hosts, "")
-        with pytest.raises(errors.UpgradeNeeded):
-            await a.limit(b"q", bytes=1)
-        with pytest.raises(errors.UpgradeNeeded):
-            await a.call("trash.keep", retention_ms=1)
-
-    run(test)
-
-
 def test_another_host_finishes_the_walk_of_one_that_died() -> None:
     async def test(hosts: Hosts) -> None:
         a, b = await admins(hosts, "wsync")

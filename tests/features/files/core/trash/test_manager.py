@@ -13,7 +13,6 @@ from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.service import events as files_events
 from aspenfs.limits import TRASH_PAUSE_S
 from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
-from aspenfs.state_machine.levels import TRASH_USERS
 from aspenfs.state_machine.types import delete, delete_range, put
 from tests.support.coherence.hosts import Hosts, run, together
 from tests.support.files.administration import HOUR_MS, Admin, admins, alone_and_in_a_cluster
@@ -43,17 +42,12 @@ async def _described(a: Admin) -> dict[bytes, object]:
 
 
 @alone_and_in_a_cluster
-async def test_an_item_has_its_removers_uid_only_once_no_member_would_misread_it(a: Admin) -> None:
+async def test_an_item_has_its_removers_uid(a: Admin) -> None:
     await a.call("trash.keep", retention_ms=HOUR_MS)
-    for name in b"before", b"after":
-        await a.create(name)
-        await a.files.unlink_by(a.files.root, name, User(7, 8))
-        await a.store.require_level(TRASH_USERS)
+    await a.create(b"file")
+    await a.files.unlink_by(a.files.root, b"file", User(7, 8))
     await a.call("trash.list")
-    assert {item["path"]: item["removed_by_uid"] for item in a.items} == {
-        b"files/before": None,
-        b"files/after": 7,
-    }
+    assert {item["path"]: item["removed_by_uid"] for item in a.items} == {b"files/file": 7}
 
 
 @alone_and_in_a_cluster

@@ -141,18 +141,13 @@ def test_one_process_id_on_two_hosts_is_two_removers_unless_they_remove_a_tree_t
 
 
 @alone_and_in_a_cluster
-async def test_items_are_read_by_release_0_2_0_and_its_items_are_restored(a: Admin) -> None:
+async def test_the_items_of_release_0_2_0_are_restored(a: Admin) -> None:
     _, rm, *_ = await _programs(a, b"p/a")
-    directory = (await a.stat(b"p")).ino
     await rm.remove(b"p/a", b"p/")
     await trio.sleep(5)
     for key, row in a.store.range(layout.TRASH_PREFIX, b"f/u"):
         item = trash_rows.unpack(key, row)
-        expires_ns, is_replaced, restored_as = _VALUE_OF_0_2_0.unpack_from(row.value)
-        rest = row.value[_VALUE_OF_0_2_0.size :]  # for that release, any such bytes mean a directory
-        assert item.remover.id
-        assert (bool(rest), is_replaced) == (item.ino == directory, False)
-        assert not rest or (restored_as, layout.unpack_inode(rest).mode) == (0, 0o40755)
+        expires_ns, *_ = _VALUE_OF_0_2_0.unpack_from(row.value)
         await a.store.txn([], [put(key, _VALUE_OF_0_2_0.pack(expires_ns, False, 0) + item.directory_row)])
     assert await a.restore(b"p") == (2, 0)
     assert a.items == []  # its command would take each name for a skipped one

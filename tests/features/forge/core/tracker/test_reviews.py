@@ -10,7 +10,6 @@ from aspenfs.features.forge.core.tracker.issue_store import unpack
 from aspenfs.features.forge.core.tracker.revisions import PatchChanges, parse_position
 from aspenfs.features.forge.service import events
 from aspenfs.features.forge.service.host import GitHost
-from aspenfs.state_machine import levels
 from tests.features.forge.tracker_samples import ANCHOR, TOPIC
 from tests.support.events.event_world import types_of
 from tests.support.forge.teams import (
@@ -88,7 +87,6 @@ async def test_threads_are_answered_resolved_and_reopened(team: Team):
     assert len(unpack(team.store.get(tracker.comment_key(1, 1)).value)) == 6  # as release 0.2.0 reads it
     team.store.overtaking = lambda: tracker.open_thread(1, BOB, ANCHOR, "first")
     assert (await tracker.open_thread(1, READER, ANCHOR, "second")).thread == 2
-    assert team.store.level >= levels.REVIEWS
     await tracker.add_comment(1, CONTRIBUTOR, "answer", 2)
     with pytest.raises(errors.NotFound, match="no thread 3"):
         await tracker.add_comment(1, ANN, "lost", 3)
@@ -220,10 +218,7 @@ async def test_the_checks_of_an_annotated_tag_are_those_of_its_commit(team: Team
 
 
 @in_team
-async def test_a_report_leaves_the_journal_alone_until_all_members_would_record_it(team: Team):
-    await team.tracker.report(team.first, CI, "tests", "pending")
-    assert team.store.get(rows.LAST_CHECK + team.repository.id) is None
-    await team.store.require_level(levels.CHECK_HOOKS)
+async def test_the_row_of_the_last_report_goes_with_its_repository(team: Team):
     await team.tracker.report(team.first, CI, "tests", "success")
     assert team.store.get(rows.LAST_CHECK + team.repository.id) is not None
     await team.forge.delete("r", ADMIN)

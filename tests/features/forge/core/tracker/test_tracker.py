@@ -10,7 +10,6 @@ from aspenfs.features.forge.core.ports import NO_UID, Principal
 from aspenfs.features.forge.core.tracker.issue_store import EVENTS_KEPT
 from aspenfs.features.forge.core.tracker.items import ISSUE, PATCH, ItemEvent
 from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
-from aspenfs.state_machine import levels
 from aspenfs.state_machine.types import delete, delete_range, prefix_end, put
 from tests.support.forge.teams import ADMIN, ANN, BOB, CI, READER, Team, in_team
 
@@ -133,11 +132,6 @@ async def test_a_deleted_repository_leaves_no_row(team: Team) -> None:
     with pytest.raises(errors.Stale):
         await team.tracker.open_issue(ANN, "too late")
     assert team.store.range(b"g/", b"g0") == []
-
-
-@in_team
-async def test_a_repository_keeps_the_first_release_out(team: Team) -> None:
-    assert team.store.level > levels.FIRST
 
 
 @in_team

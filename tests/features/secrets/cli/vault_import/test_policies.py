@@ -146,9 +146,8 @@ def test_a_mount_in_use_is_not_replaced_and_gets_no_policy_of_the_other_version(
 def test_a_mount_that_cannot_be_replaced_is_put_back(monkeypatch: pytest.MonkeyPatch) -> None:
     here = Node()
     before = here.read("sys/mounts")
-    monkeypatch.setattr(
-        here.secrets.store, "require_level", Mock(side_effect=errors.UpgradeNeeded("level 4"))
-    )
+    refusal = Mock(side_effect=errors.InvalidArgument("it is refused"))
+    monkeypatch.setattr("aspenfs.access.core.system.mount_requests._new_mount", refusal)
     assert outcomes(here.take(Vault({}, "secret"))) == {"secret": "failed"}
     assert here.read("sys/mounts") == before
 

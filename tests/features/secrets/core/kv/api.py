@@ -33,7 +33,7 @@ class Kv:
 
     def __init__(self) -> None:
         self.place: Bench = bench()
-        self.engine = KvEngine(self.place.storage, self.place.clock, lambda: self.place.store.level)
+        self.engine = KvEngine(self.place.storage, self.place.clock)
 
     async def __call__(
         self, operation: str, path: str, data: dict[str, Any] | None = None

@@ -45,7 +45,8 @@ def test_an_expired_version_keeps_its_value_unless_it_was_written_below_the_leve
         store, storage, clock, _ = kv.place
         await kv("update", "config", {"delete_version_after": "1h"})
         await kv.write("earlier", {"n": 1})
-        await store.require_level(levels.KEPT_EXPIRIES)
+        await storage.commit(dict.fromkeys(storage.walk("x/"), b""))  # as below level 11
+        await store.require_level(levels.LOWEST_SERVED)
         await kv.write("later", {"n": 2})
 
         async def expire():

@@ -152,29 +152,6 @@ def test_only_the_newest_versions_are_kept() -> None:
     run(main)
 
 
-def test_below_level_11_versions_end_by_themselves_and_their_values_are_removed() -> None:
-    async def main() -> None:
-        kv = Kv()
-        await kv("update", "config", {"delete_version_after": "1h"})
-        await kv("update", "metadata/a", {"delete_version_after": "30m"})
-        await kv("update", "metadata/c", {"delete_version_after": "2h"})
-        for path in "abc":
-            await kv.write(path, {"n": 1})
-        kv.place.clock.advance_ms(31 * 60_000)
-        assert await kv.read("a") is None
-        assert await kv.read("b") == {"n": 1}
-        await kv.engine.tidy(kv.place.clock.time_ns())
-        assert kv.rows() == 2
-        await kv("update", "undelete/b", {"versions": [1]})
-        kv.place.clock.advance_ms(60 * 60_000)
-        await kv.engine.tidy(kv.place.clock.time_ns())
-        assert kv.rows() == 1
-        assert await kv.read("b") == {"n": 1}  # somebody wanted to keep it
-        assert list(kv.place.storage.walk("x/")) == []
-
-    run(main)
-
-
 def test_patch_merges_into_the_newest_version() -> None:
     async def main() -> None:
         kv = Kv()

@@ -119,10 +119,10 @@ def test_a_version_that_will_end_ends_here_too() -> None:
         ends_ns = kv.place.clock.time_ns() + 10**9
         await take(kv, but("3", deletion_time=show_time(ends_ns)), data=VALUES)
         await kv.engine.tidy(ends_ns - 1)
-        assert kv.rows() == 2
+        assert await kv.read("app/db", 3) is not None
         kv.place.clock.advance_ms(2_000)
         await kv.engine.tidy(ends_ns)
-        assert kv.rows() == 1
+        assert (await kv.read("app/db", 3), kv.place.storage.names("x/")) == (None, [])
         assert (await take(kv, but("3", deletion_time=show_time(ends_ns))))["differs"] == []
 
     run(main)

@@ -1,4 +1,4 @@
-"""KV version 1 through the core: its paths, policies and feature level; and the fields of both versions."""
+"""KV version 1 through the core: its paths and policies; and the fields of both versions."""
 
 from typing import Any
 
@@ -8,7 +8,6 @@ from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.storage import ENTRIES, ENTRIES_END
 from aspenfs.features.secrets.core.kv import engine
-from aspenfs.state_machine.levels import KV_VERSION_1
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.memory_trail import audited
 from tests.support.trio_loop import in_trio
@@ -98,25 +97,6 @@ async def test_policies_name_the_secret_itself_and_see_its_fields() -> None:
             await secrets(*request, token=token)
     with pytest.raises(errors.NotFound):
         await secrets("read", "old/data/admin", token=token)
-
-
-@in_trio
-async def test_only_version_1_waits_for_the_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def refuse(level: int) -> None:
-        raise errors.UpgradeNeeded(f"level {level}")
-
-    secrets = await Secrets().init()
-    monkeypatch.setattr(secrets.store, "require_level", refuse)
-    await secrets("update", "sys/mounts/plain", {"type": "kv"})
-    assert ((await secrets("read", "sys/mounts/plain")).data or {})["options"] == {"version": "2"}
-    for data in (
-        VERSION_1,
-        {"type": "kv-v1"},
-        {"type": "generic"},
-        {"type": "kv", "options": {"version": 1}},
-    ):
-        with pytest.raises(errors.UpgradeNeeded, match=f"level {KV_VERSION_1}"):
-            await secrets("update", "sys/mounts/old", data)
 
 
 @in_trio
