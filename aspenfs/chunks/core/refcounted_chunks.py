@@ -5,12 +5,14 @@ it has neither pin nor reference, `collector.py` deletes it. Where its bytes are
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 
 from aspenfs import errors
 from aspenfs.chunks.core import references
 from aspenfs.chunks.core.backends import BulkRoom, LocalChunks, NoHeadroom, NoReplicas, Replicas
 from aspenfs.chunks.core.garbage import GarbageCandidates
-from aspenfs.chunks.core.references import References
+from aspenfs.chunks.core.references import References, count_in
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Compare, Operation, TxnResult
 
@@ -53,14 +55,31 @@ class RefcountedChunks:
         """Keeps a chunk until `release`, even if it loses its last reference."""
         self.pinned[digest] = self.pinned.get(digest, 0) + 1
 
+    def pin_all(self, digests: Sequence[bytes]) -> Callable[[], None]:
+        """Pins the stored chunks of a file that is being read. Returns the function that releases them."""
+        for digest in digests:
+            self.pin(digest)
+        return partial(self._release_stored, digests)
+
+    def _release_stored(self, digests: Sequence[bytes]) -> None:
+        for digest in digests:
+            # Each git process opens each pack, so the collector must not get all their chunks each time.
+            if self._unpin(digest) and not count_in(self.store.get(CHUNK_PREFIX + digest)):
+                self.garbage.add((digest,))
+
     def release(self, digests: Iterable[bytes]) -> None:
         """Unpins chunks. Each `put` and each `pin` needs exactly one release."""
         for digest in digests:
-            if pins := self.pinned[digest] - 1:
-                self.pinned[digest] = pins
-            else:
-                del self.pinned[digest]
+            if self._unpin(digest):
                 self.garbage.add((digest,))  # cheap to look at again, costly to forget
+
+    def _unpin(self, digest: bytes) -> bool:
+        """Ends one pin, and returns whether it was the chunk's last."""
+        if pins := self.pinned[digest] - 1:
+            self.pinned[digest] = pins
+        else:
+            del self.pinned[digest]
+        return not pins
 
     async def read(self, digest: bytes, offset: int, size: int, ahead: Sequence[bytes] = ()) -> bytes:
         """Reads part of a chunk, from another node or an object store if necessary. In that case it also

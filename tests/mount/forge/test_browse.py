@@ -142,3 +142,31 @@ def test_the_open_diffs_of_one_user_have_a_bound(pushed: tuple[Path, Path]) -> N
         assert "close some" in (shown / "error").read_text()
         assert run(shown, "head", "-c1", str(diff), uid=NOBODY).stdout == b"d"
     assert wait_for(lambda: run(shown, "head", "-c1", str(diff)).stdout == b"d", 60)
+
+
+def test_a_walk_that_follows_links_does_not_enter_the_history(pushed: tuple[Path, Path]) -> None:
+    shown, _ = pushed
+    walked = run(shown, "find", "-L", ".").stdout.split(b"\n")
+    assert [path for path in walked if path.endswith(b"/message")]
+    assert not [path for path in walked if b"/parents" in path]
+
+
+def test_a_push_by_path_ignores_a_users_shared_repository(pushed: tuple[Path, Path], tmp_path: Path) -> None:
+    shown, work = pushed
+    for number, value in enumerate(("= group", "", "= 0660", "= all", "= 2")):
+        (tmp_path / "config").write_text(f"[Core]\nSHAREDrepository {value}\n")
+        commit(work, "last", value)
+        push = "git", "push", f"{shown}.git", f"HEAD:refs/heads/shared{number}/x"
+        done = run(work, *push, GIT_CONFIG_GLOBAL=str(tmp_path / "config"))
+        assert done.returncode == 0, (value, done.stdout)
+
+
+def test_the_log_says_why_a_push_by_path_was_refused(mount: Mount, pushed: tuple[Path, Path]) -> None:
+    shown, work = pushed
+    theirs = make(mount.base / f"{shown.name}-theirs", uid=NOBODY)
+    mount.new_log()
+    assert run(theirs, "git", "push", f"{shown}.git", "HEAD:refs/heads/x", uid=NOBODY).returncode
+    assert "you are not a writer of this repository" in mount.new_log()
+    for name in ("refs/heads/main", "refs/heads/new"):  # as go-git 5 writes a ref
+        assert run(work, "sh", "-c", f": <> {shown}.git/{name}").returncode
+        assert "refused uid=0" in mount.new_log()

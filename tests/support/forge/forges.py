@@ -23,12 +23,17 @@ class ChunksHere:
     def __init__(self, store: MemoryStore) -> None:
         self._store, self.held = store, dict[bytes, bytes]()
         self.counts: dict[bytes, int] = {}
+        self.pinned: list[bytes] = []
         self.headroom = NoHeadroom()
 
     def put(self, data: bytes) -> bytes:
         digest = sha256(data).digest()
         self.held[digest] = data
         return digest
+
+    def pin_all(self, digests: Sequence[bytes]):
+        self.pinned += digests
+        return lambda: [self.pinned.remove(digest) for digest in digests]
 
     def release(self, digests: Sequence[bytes]) -> None:
         pass

@@ -237,6 +237,15 @@ class LfsReader:
         self._objects = objects
         self.stored = stored
         self.size = stored.size
+        self._pinned_parts: list[tuple[bytes, ...]] = []
+
+    def pin(self) -> Callable[[], None]:
+        """Keeps the content readable on this node, also after a gc. Returns the function that ends this."""
+        self._pinned_parts = [self._objects.digests(self.stored, part) for part in range(self.stored.parts)]
+        return self._objects.chunks.pin_all([digest for part in self._pinned_parts for digest in part])
+
+    def _digests(self, part: int) -> tuple[bytes, ...]:
+        return self._pinned_parts[part] if self._pinned_parts else self._objects.digests(self.stored, part)
 
     async def read(self, offset: int, size: int) -> bytes:
         """Returns `size` bytes from `offset`, or fewer at the end. Raises Stale if the object was removed."""
@@ -246,7 +255,7 @@ class LfsReader:
         while offset < end:
             number, start = divmod(offset, CHUNK_BYTES_MAX)
             part, at = divmod(number, PART_CHUNKS)
-            digest, *ahead = self._objects.digests(self.stored, part)[at : at + 1 + _AHEAD_CHUNKS]
+            digest, *ahead = self._digests(part)[at : at + 1 + _AHEAD_CHUNKS]
             length = min(end - offset, CHUNK_BYTES_MAX - start)
             pieces.append(await chunks.read(digest, start, length, ahead))
             offset += length

@@ -77,6 +77,7 @@ class RefUpdateResult(NamedTuple):
     revision: int  # of the store
     patches: tuple[PatchPushResult, ...] = ()  # those that it opened, updated or merged
     closed: tuple[int, ...] = ()  # the numbers of the issues that it closed
+    warnings: Sequence[str] = ()  # for the log: a line for each issue that it has failed to close
 
 
 async def change_refs(
@@ -133,16 +134,23 @@ async def change_refs(
                 break
     # The refs have changed, so a failure of the following steps must not fail the update. If a patch stays
     # open though its branch contains it, merging it marks it as merged.
-    with suppress(errors.AspenError):
+    warnings = []
+    left_open = dict(attempt.closing)
+    try:
         for number, commit in attempt.closing.items():
             if await _close_issue(repository, number, commit, who, now_ns):
                 attempt.closed.append(number)
+            del left_open[number]
+    except errors.AspenError as error:  # each of the others would wait for the same failure
+        name = repository.settings.name
+        warnings = [f"cannot close an issue repository={name} issue={left}: {error}" for left in left_open]
+    with suppress(errors.AspenError):
         for change in attempt.with_patches:
             attempt.patches += await _mark_contained_patches_merged(repository, change, who, now_ns)
         for change in changes:
             if change.new is None:
                 await follow_deletion(IssueStore(repository), change, who, now_ns)
-    return RefUpdateResult(result.revision, tuple(attempt.patches), tuple(attempt.closed))
+    return RefUpdateResult(result.revision, tuple(attempt.patches), tuple(attempt.closed), warnings)
 
 
 async def check_refs(

@@ -123,6 +123,8 @@ class RefTransaction:
                     if not count:
                         raise
                     continue
+                for warning in result.warnings:
+                    log.warning("%s", warning)
                 self._unreported += [change for change in batch if change.old != change.new]
                 self._with_patches.update(patch.ref for patch in result.patches)
                 at += count

@@ -2,6 +2,7 @@
 
 import pytest
 
+from aspenfs import errors
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.core.tracker.closing import named_issues
 from tests.support.forge.teams import ANN, BOB, FOR_MAIN, MAIN, READER, Team, in_team
@@ -64,3 +65,20 @@ async def test_a_merge_closes_what_the_patch_names_also_beyond_one_transaction(t
     await team.push(FOR_MAIN, team.ref("refs/heads/dev"))
     await team.tracker.merge(32, BOB)
     assert team.tracker.numbers("issue", "open") == [30, 2]
+
+
+@in_team
+async def test_a_push_warns_of_each_issue_that_it_has_failed_to_close(team: Team, monkeypatch):
+    async def fail(*_):
+        raise errors.NoQuorum("no leader")
+
+    for _ in range(30):
+        await team.tracker.open_issue(READER, "Broken")
+    named = ", ".join(f"#{number}" for number in range(1, 31))
+    commit = await team.commit(team.first, message=f"Closes {named}".encode())
+    monkeypatch.setattr("aspenfs.features.forge.core.refs.update._close_issue", fail)
+    change = RefChange(MAIN.encode(), team.first.encode(), commit.encode())
+    result = await change_refs(team.repository, [change], ANN, 1, closes=True)
+    left = sorted(team.tracker.numbers("issue", "open"))
+    assert left
+    assert result.warnings == [f"cannot close an issue repository=r issue={one}: no leader" for one in left]
