@@ -125,14 +125,14 @@ async def revoke_for_page(
     return {**result, "ended": ended, "duplicates": duplicates}
 
 
-def may_revoke(who: Authorizer) -> bool:
+def may_revoke(authorizer: Authorizer) -> bool:
     """Whether a caller may revoke a holder. That needs `sudo`, since passwords and machines' logins end."""
-    return who.may_sudo(_UPDATE, _REVOKE_PATH)
+    return authorizer.may_sudo(_UPDATE, _REVOKE_PATH)
 
 
-def may_disable(who: Authorizer, entity: str) -> bool:
+def may_disable(authorizer: Authorizer, entity: str) -> bool:
     """Whether a caller may disable the entity with this id, or for "" somebody who has none yet."""
-    return who.may(
+    return authorizer.may(
         _UPDATE, f"identity/entity/id/{entity}" if entity else "identity/entity", {"disabled": True}
     )
 
@@ -151,7 +151,7 @@ async def _resolved(core: AccessCore, params: JSON) -> Resolved:
 async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, send_item: _SendItem) -> JSON:
     """Answers `identity.resolve`."""
     path = "identity/lookup/entity"
-    who = await core.permit(by, _UPDATE, path, lambda caller: caller.may(_UPDATE, path))
+    authorizer = await core.permit(by, _UPDATE, path, lambda caller: caller.may(_UPDATE, path))
     holder, notes, is_exact = await _resolved(core, params)
     if params.get("to_grant") and not is_exact:
         raise errors.InvalidArgument(
@@ -162,9 +162,9 @@ async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, send_
         f"{login.mount.accessor}:{login.alias}"
         for login in holder.logins
         if login.mount.type != "approle"
-        or who.may(SecretsOperation.READ, f"{login.mount.path}/role/{login.name}/role-id")
+        or authorizer.may(SecretsOperation.READ, f"{login.mount.path}/role/{login.name}/role-id")
     ]
-    with_tokens = params.get("with_tokens") and may_revoke(who) and may_disable(who, entity)
+    with_tokens = params.get("with_tokens") and may_revoke(authorizer) and may_disable(authorizer, entity)
     tokens = await inventory.held_by(core, holder, tokens_only=True) if with_tokens else []
     person = None
     if entity and is_exact:
@@ -196,8 +196,8 @@ async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, send_
 async def _permit(core: AccessCore, by: CallerCredentials) -> Authorizer:
     """Returns the caller if it may revoke holders. Raises AccessDenied."""
 
-    def allows(who: Authorizer) -> bool:
-        if not may_revoke(who):
+    def allows(authorizer: Authorizer) -> bool:
+        if not may_revoke(authorizer):
             raise errors.AccessDenied(
                 f"permission denied: no policy allows update and sudo on {_REVOKE_PATH}"
             )
@@ -206,15 +206,15 @@ async def _permit(core: AccessCore, by: CallerCredentials) -> Authorizer:
     return await core.permit(by, _UPDATE, _REVOKE_PATH, allows, is_only_check=True)
 
 
-def _check_may_disable(who: Authorizer, holder: Holder) -> None:
-    if not may_disable(who, holder.ids[0] if holder.ids else ""):
+def _check_may_disable(authorizer: Authorizer, holder: Holder) -> None:
+    if not may_disable(authorizer, holder.ids[0] if holder.ids else ""):
         raise errors.AccessDenied(f"permission denied: no policy allows you to disable {holder}")
 
 
 async def _sign_out(
     core: AccessCore, by: CallerCredentials, params: JSON, send_item: _SendItem, *, is_preview: bool
 ) -> JSON:
-    who = await _permit(core, by)
+    authorizer = await _permit(core, by)
     if unknown := params.keys() - {"name", "accessor"}:
         raise errors.InvalidArgument(
             f"no field is called {min(unknown)!r:.40}; the valid fields are name and accessor"
@@ -224,9 +224,9 @@ async def _sign_out(
     act = Act(
         ADMIN, "identity.preview" if is_preview else "identity.sign-out", {**params, "name": holder.name}
     )
-    with recorded(acting_subject(core, by, who), "cluster", act):
-        _check_may_disable(who, holder)
-        result = await sign_out(core, holder, only=only, own=who.identity.token, is_preview=is_preview)
+    with recorded(acting_subject(core, by, authorizer), "cluster", act):
+        _check_may_disable(authorizer, holder)
+        result = await sign_out(core, holder, only=only, own=authorizer.identity.token, is_preview=is_preview)
     return {"name": holder.name, **result, "notes": notes}
 
 
@@ -247,7 +247,7 @@ async def _revoke(
     only listed. With `suspends`, its entity is disabled first. `is_for_page` words the advice for the page
     of people.
     """
-    who = await _permit(core, by)
+    authorizer = await _permit(core, by)
     if unknown := params.keys() - {"name"}:  # ignoring it could end more than a newer client has asked for
         raise errors.InvalidArgument(
             f"no field is called {min(unknown)!r:.40}; the only valid field is name"
@@ -258,10 +258,12 @@ async def _revoke(
     act = Act(ADMIN, "identity.preview" if is_preview else "identity.revoke", {"name": holder.name})
     if spares_machines:
         act = act._replace(params={**act.params, "spare_machines": True})
-    with recorded(acting_subject(core, by, who), "cluster", act):
-        _check_may_disable(who, holder)
+    with recorded(acting_subject(core, by, authorizer), "cluster", act):
+        _check_may_disable(authorizer, holder)
         # The caller is the holder, or uses a token that descends from one of the holder's.
-        revokes_caller = not holder.marks.isdisjoint([*who.identity.marks, *who.identity.makers])
+        revokes_caller = not holder.marks.isdisjoint(
+            [*authorizer.identity.marks, *authorizer.identity.makers]
+        )
         if revokes_caller and not is_preview:
             raise errors.NotPermitted(
                 "nothing was revoked, since your own login would be revoked halfway through: ask another "

@@ -29,10 +29,10 @@ from aspenfs.features.forge.cli.client import (
 @click.option(
     "--assignee", "assignees", multiple=True, metavar="USER", help="Assign the issue to USER; repeatable."
 )
-def create(asking: TrackerClient, /, text: str | None, **given: Any) -> None:
+def create(tracker: TrackerClient, /, text: str | None, **given: Any) -> None:
     """Open an issue, and print its number."""
-    item = asking.ask("open", body=text, **given).result
-    asking.print(item, str(item["number"]))
+    item = tracker.ask("open", body=text, **given).result
+    tracker.print(item, str(item["number"]))
 
 
 @click.command("list")
@@ -48,32 +48,32 @@ def create(asking: TrackerClient, /, text: str | None, **given: Any) -> None:
 @click.option(
     "--limit", type=NUMBER, metavar="N", default=50, show_default=True, help="List at most N items."
 )
-def list_(asking: TrackerClient, /, state: str, before: int | None, limit: int, **given: Any) -> None:
+def list_(tracker: TrackerClient, /, state: str, before: int | None, limit: int, **given: Any) -> None:
     """List by state, label or person, newest first."""
     items: list[Any] = []
     while wanted := min(limit + 1 - len(items), PAGE_ITEMS):
-        page = asking.ask(
+        page = tracker.ask(
             "list", state=None if state == "all" else state, before=before, limit=wanted, **given
         )
         items += page.items
         if len(page.items) < wanted:
             break
         before = items[-1]["number"]
-    if asking.as_json:
+    if tracker.as_json:
         print_json(items[:limit])
         return
     columns = [
         "number",
         "state",
         "author",
-        *(["branch"] if asking.kind == "patch" else []),
+        *(["branch"] if tracker.kind == "patch" else []),
         "labels",
-        *(["checks", "approvals"] if asking.kind == "patch" else []),
+        *(["checks", "approvals"] if tracker.kind == "patch" else []),
         "title",
     ]
     shown = [_as_listed(item) for item in items]
     rows = [[safe(_cell(item[name])) for name in columns] for item in shown[:limit]]
-    empty = f"no {asking.kind} found" if state == "all" else f"no {state} {asking.kind} found"
+    empty = f"no {tracker.kind} found" if state == "all" else f"no {state} {tracker.kind} found"
     print_table([name.upper() for name in columns], rows, empty=empty)
     if len(items) > limit:
         click.echo(f"there are more: --before {items[limit - 1]['number']}", err=True)
@@ -93,15 +93,15 @@ def _as_listed(item: Mapping[str, Any]) -> dict[str, Any]:
 
 @click.command()
 @on_item
-def show(asking: TrackerClient, number: int) -> None:
+def show(tracker: TrackerClient, number: int) -> None:
     """Show description, comments and events."""
-    item, timeline = asking.ask("show", wait_s=GIT_S, number=number)
+    item, timeline = tracker.ask("show", wait_s=GIT_S, number=number)
     facts = [(name, _cell(item[name])) for name in ("state", "author", "labels", "assignees") if item[name]]
     if item["kind"] == "patch":
         facts += patch_facts(item)
     parts = ["\n".join([f"{item['kind']} {number}: {item['title']}", *aligned(facts)]), _quoted(item["body"])]
     parts.append("\n".join(map(_entry, timeline)))
-    asking.print({**item, "timeline": timeline}, "\n\n".join(filter(None, parts)))
+    tracker.print({**item, "timeline": timeline}, "\n\n".join(filter(None, parts)))
 
 
 def patch_facts(patch: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
@@ -159,12 +159,12 @@ def _entry(entry: Mapping[str, Any]) -> str:
 @on_item
 @with_text("The comment, in Markdown.")
 @click.option("--replace", type=NUMBER, metavar="N", help="Replace the text of comment N.")
-def comment(asking: TrackerClient, number: int, text: str | None, replace: int | None) -> None:
+def comment(tracker: TrackerClient, number: int, text: str | None, replace: int | None) -> None:
     """Add a comment."""
     if text is None:
         raise click.UsageError("give the comment with --message or --file")
-    stored = asking.ask("comment", number=number, text=text, replace=replace).result
-    asking.print(stored, f"{asking.kind} {number}: comment {stored['number']}")
+    stored = tracker.ask("comment", number=number, text=text, replace=replace).result
+    tracker.print(stored, f"{tracker.kind} {number}: comment {stored['number']}")
 
 
 @click.command()
@@ -173,50 +173,50 @@ def comment(asking: TrackerClient, number: int, text: str | None, replace: int |
 @with_text("The new description.")
 @click.option("--if-title", metavar="TEXT", help="Change nothing unless this is still the title.")
 def edit(
-    asking: TrackerClient, number: int, title: str | None, text: str | None, if_title: str | None
+    tracker: TrackerClient, number: int, title: str | None, text: str | None, if_title: str | None
 ) -> None:
     """Change the title or the description."""
     if title is None and text is None:
         raise click.UsageError("give --title, --message or --file")
     expected = {} if if_title is None else {"title": if_title}
-    _change(asking, "edit", "title", number=number, title=title, body=text, expected=expected)
+    _change(tracker, "edit", "title", number=number, title=title, body=text, expected=expected)
 
 
 @click.command()
 @on_item
-def close(asking: TrackerClient, number: int) -> None:
+def close(tracker: TrackerClient, number: int) -> None:
     """Set the state to closed."""
-    _change(asking, "edit", "state", number=number, state="closed")
+    _change(tracker, "edit", "state", number=number, state="closed")
 
 
 @click.command()
 @on_item
-def reopen(asking: TrackerClient, number: int) -> None:
+def reopen(tracker: TrackerClient, number: int) -> None:
     """Set the state to open again."""
-    _change(asking, "edit", "state", number=number, state="open")
+    _change(tracker, "edit", "state", number=number, state="open")
 
 
 @click.command()
 @on_item
 @click.argument("labels", nargs=-1, required=True)
 @click.option("--remove", is_flag=True, help="Remove the labels.")
-def label(asking: TrackerClient, number: int, labels: Sequence[str], remove: bool) -> None:
+def label(tracker: TrackerClient, number: int, labels: Sequence[str], remove: bool) -> None:
     """Add or remove labels."""
-    _change(asking, "label", "labels", number=number, **{"remove" if remove else "add": labels})
+    _change(tracker, "label", "labels", number=number, **{"remove" if remove else "add": labels})
 
 
 @click.command()
 @on_item
 @click.argument("users", nargs=-1, required=True)
 @click.option("--remove", is_flag=True, help="Remove the assignees.")
-def assign(asking: TrackerClient, number: int, users: Sequence[str], remove: bool) -> None:
+def assign(tracker: TrackerClient, number: int, users: Sequence[str], remove: bool) -> None:
     """Add or remove assignees."""
-    _change(asking, "assign", "assignees", number=number, **{"remove" if remove else "add": users})
+    _change(tracker, "assign", "assignees", number=number, **{"remove" if remove else "add": users})
 
 
-def _change(asking: TrackerClient, method: str, printed: str, /, **params: Any) -> None:
-    item = asking.ask(method, **params).result
-    asking.print(item, f"{item['kind']} {item['number']}: {_cell(item[printed])}")
+def _change(tracker: TrackerClient, method: str, printed: str, /, **params: Any) -> None:
+    item = tracker.ask(method, **params).result
+    tracker.print(item, f"{item['kind']} {item['number']}: {_cell(item[printed])}")
 
 
 COMMON: Final = (list_, show, comment, edit, close, reopen, label, assign)

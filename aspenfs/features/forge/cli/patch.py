@@ -37,7 +37,7 @@ _into = click.option("--into", metavar="BRANCH", help="Do nothing unless this is
 @with_text("The description.  [default: from the first commit]")
 @click.option("--draft", is_flag=True, help="Open the patch as a draft, which cannot be merged.")
 def create(
-    asking: TrackerClient, branch: str, into: str | None, title: str | None, text: str | None, draft: bool
+    tracker: TrackerClient, branch: str, into: str | None, title: str | None, text: str | None, draft: bool
 ) -> None:
     """Open a patch from a pushed branch, and print its number. Later pushes to BRANCH update it.
 
@@ -45,37 +45,37 @@ def create(
     """
     if branch == FROM_BRANCH:
         branch = current_branch()
-    item = asking.ask(
+    item = tracker.ask(
         "open_patch", source=branch, target=into, title=title, body=text, draft=draft or None
     ).result
-    asking.print(item, str(item["number"]))
+    tracker.print(item, str(item["number"]))
 
 
-def _edit(asking: TrackerClient, number: int, **fields: Any) -> None:
-    item = asking.ask("edit", number=number, **fields).result
-    asking.print(item, f"patch {number}: {'a draft' if item['draft'] else 'proposed'} for {item['branch']}")
+def _edit(tracker: TrackerClient, number: int, **fields: Any) -> None:
+    item = tracker.ask("edit", number=number, **fields).result
+    tracker.print(item, f"patch {number}: {'a draft' if item['draft'] else 'proposed'} for {item['branch']}")
 
 
 @click.command()
 @on_item
 @click.argument("branch")
-def retarget(asking: TrackerClient, number: int, branch: str) -> None:
+def retarget(tracker: TrackerClient, number: int, branch: str) -> None:
     """Propose a patch for another branch. It loses its approvals."""
-    _edit(asking, number, target=branch)
+    _edit(tracker, number, target=branch)
 
 
 @click.command()
 @on_item
-def draft(asking: TrackerClient, number: int) -> None:
+def draft(tracker: TrackerClient, number: int) -> None:
     """Make a patch a draft, which cannot be merged."""
-    _edit(asking, number, draft=True)
+    _edit(tracker, number, draft=True)
 
 
 @click.command()
 @on_item
-def ready(asking: TrackerClient, number: int) -> None:
+def ready(tracker: TrackerClient, number: int) -> None:
     """Mark a draft as ready for review."""
-    _edit(asking, number, draft=False)
+    _edit(tracker, number, draft=False)
 
 
 @click.command()
@@ -93,7 +93,7 @@ def ready(asking: TrackerClient, number: int) -> None:
 @click.option("--delete-branch", is_flag=True, help="Also delete the branch that the patch follows.")
 @with_text("The message of the new commit.")
 def merge(
-    asking: TrackerClient,
+    tracker: TrackerClient,
     number: int,
     method: str,
     head: str | None,
@@ -103,19 +103,19 @@ def merge(
 ) -> None:
     """Merge a patch into its branch, if the policy allows it."""
     fields: dict[str, Any] = {"head": head, "target": into, "delete_branch": delete_branch or None}
-    item = asking.ask("merge", wait_s=GIT_S, number=number, how=method, message=text, **fields).result
-    asking.print(item, f"patch {number}: merged; {item['branch']} is at {item['merged_as'][:12]}")
+    item = tracker.ask("merge", wait_s=GIT_S, number=number, how=method, message=text, **fields).result
+    tracker.print(item, f"patch {number}: merged; {item['branch']} is at {item['merged_as'][:12]}")
 
 
 @click.command()
 @on_item
-def revert(asking: TrackerClient, number: int) -> None:
+def revert(tracker: TrackerClient, number: int) -> None:
     """Open a patch that undoes a merged one, and print its number.
 
     The new patch needs the approvals and checks of its branch, like any other.
     """
-    item = asking.ask("revert", wait_s=GIT_S, number=number).result
-    asking.print(item, str(item["number"]))
+    item = tracker.ask("revert", wait_s=GIT_S, number=number).result
+    tracker.print(item, str(item["number"]))
 
 
 @click.command()
@@ -124,15 +124,15 @@ def revert(asking: TrackerClient, number: int) -> None:
 @click.option(
     "--since", type=NUMBER, metavar="N", help="Compare with revision N, omitting changes from a rebase."
 )
-def diff(asking: TrackerClient, number: int, revision: int | None, since: int | None) -> None:
+def diff(tracker: TrackerClient, number: int, revision: int | None, since: int | None) -> None:
     """Print the changes of a patch as a unified diff."""
-    result, parts = asking.ask("diff", wait_s=GIT_S, number=number, revision=revision, since=since)
+    result, parts = tracker.ask("diff", wait_s=GIT_S, number=number, revision=revision, since=since)
     if result["cut"]:
         raise Failure(
             f"the diff is too large: the limit is {GIT_OUTPUT_BYTES_MAX} bytes",
             advice=f"fetch the patch with `git fetch origin refs/patches/{number}/head`",
         )
-    if asking.as_json:
+    if tracker.as_json:
         print_json(json_bytes("diff", b"".join(parts)))
     elif sys.stdout.isatty():
         click.echo(safe(b"".join(parts).decode(errors="backslashreplace")), nl=False)
@@ -167,12 +167,12 @@ def _verdict(verdict: str, summary: str) -> click.Command:
     @_into
     @with_text("A comment to go with it.")
     def command(
-        asking: TrackerClient, number: int, head: str | None, into: str | None, text: str | None
+        tracker: TrackerClient, number: int, head: str | None, into: str | None, text: str | None
     ) -> None:
-        item = asking.ask(
+        item = tracker.ask(
             "review", wait_s=GIT_S, number=number, verdict=verdict, head=head, target=into, text=text
         ).result
-        asking.print(item, "\n".join(aligned(list(patch_facts(item)))))
+        tracker.print(item, "\n".join(aligned(list(patch_facts(item)))))
 
     return command
 
@@ -181,28 +181,28 @@ def _verdict(verdict: str, summary: str) -> click.Command:
 @on_item
 @click.argument("users", nargs=-1, required=True)
 @click.option("--remove", is_flag=True, help="Withdraw the review requests.")
-def request(asking: TrackerClient, number: int, users: Sequence[str], remove: bool) -> None:
+def request(tracker: TrackerClient, number: int, users: Sequence[str], remove: bool) -> None:
     """Ask users or @groups to review a patch."""
     added, removed = ((), users) if remove else (users, ())
-    item = asking.ask("request_review", number=number, add=added, remove=removed).result
-    asking.print(item, f"patch {number}: waits for {', '.join(item['requested_reviewers']) or 'nobody'}")
+    item = tracker.ask("request_review", number=number, add=added, remove=removed).result
+    tracker.print(item, f"patch {number}: waits for {', '.join(item['requested_reviewers']) or 'nobody'}")
 
 
 @click.command()
 @on_item
 @click.argument("reviewer")
-def dismiss(asking: TrackerClient, number: int, reviewer: str) -> None:
+def dismiss(tracker: TrackerClient, number: int, reviewer: str) -> None:
     """Lift a reviewer's request for changes, as an admin."""
-    item = asking.ask("dismiss", wait_s=GIT_S, number=number, reviewer=reviewer).result
-    asking.print(item, "\n".join(aligned(list(patch_facts(item)))))
+    item = tracker.ask("dismiss", wait_s=GIT_S, number=number, reviewer=reviewer).result
+    tracker.print(item, "\n".join(aligned(list(patch_facts(item)))))
 
 
 @click.command("list")
 @on_item
-def list_(asking: TrackerClient, number: int) -> None:
+def list_(tracker: TrackerClient, number: int) -> None:
     """List the latest verdict of each reviewer."""
-    reviews = asking.ask("show", wait_s=GIT_S, number=number).result["reviews"]
-    if asking.as_json:
+    reviews = tracker.ask("show", wait_s=GIT_S, number=number).result["reviews"]
+    if tracker.as_json:
         print_json(reviews)
         return
     rows = [

@@ -24,15 +24,15 @@ def names_in(text: str) -> set[str]:
     return {name.strip() for name in text.split(",")} - {""}
 
 
-async def perform(place: RepositoryVisit, item: TrackerItem) -> str:
+async def perform(repository_visit: RepositoryVisit, item: TrackerItem) -> str:
     """Carries out a submitted form. Returns the URL fragment of the item's page that shows the result.
 
     The form keeps the texts that were not sent.
     """
-    who = place.visitor.author(place.repository)
-    form = place.visit.form
+    who = repository_visit.visitor.author(repository_visit.repository)
+    form = repository_visit.visit.form
     try:
-        fragment = await _perform(place, item, who, form)
+        fragment = await _perform(repository_visit, item, who, form)
     except errors.Stale:
         # The refusal shows the newer text, so the next attempt may replace it.
         form.pop("former_title", None)
@@ -45,13 +45,13 @@ async def perform(place: RepositoryVisit, item: TrackerItem) -> str:
 
 
 async def _send(
-    place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str], only: str = ""
+    repository_visit: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str], only: str = ""
 ) -> str:
     """Sends all comments on lines and all replies, or `only` the one of that field. Each leaves the form
     once it is stored, so a refusal shows the others again. Returns the last one's URL fragment.
     """
-    tracker = place.tracker
-    changes = place.changes
+    tracker = repository_visit.tracker
+    changes = repository_visit.changes
     fragment = ""
     anchors = {
         draft.field: await changes.anchor(changes.shown_revision(item, draft.revision), draft.position)
@@ -69,27 +69,29 @@ async def _send(
     return fragment
 
 
-async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str]) -> str:
+async def _perform(
+    repository_visit: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str]
+) -> str:
     """Performs the action of the button that was pressed. Returns the URL fragment to show next, if any.
 
     The button of a thread or line names its text field after a space.
     """
-    tracker = place.tracker
+    tracker = repository_visit.tracker
     body = form.get("body", "")
     head = form.get("head", "")
     action, _, field = form.get("action", "").partition(" ")
     match action:
         case "comment":
-            return await _comment(place, item, who, form)
+            return await _comment(repository_visit, item, who, form)
         case "send" if field:
-            if not (fragment := await _send(place, item, who, form, field)):
+            if not (fragment := await _send(repository_visit, item, who, form, field)):
                 raise errors.InvalidArgument("comment: must not be empty")
             return fragment
         case "resolve" | "unresolve":
             state = RESOLVED if action == "resolve" else OPEN
-            return await _set_thread_state(place, item, who, form, field, state)
+            return await _set_thread_state(repository_visit, item, who, form, field, state)
         case "close" | "reopen":
-            await _set_state(place, item, who, form, CLOSED if action == "close" else OPEN)
+            await _set_state(repository_visit, item, who, form, CLOSED if action == "close" else OPEN)
         case "edit":
             expected = {field: form.get(f"former_{field}", "") for field in ("title", "body")}
             await tracker.edit(item.number, who, title=form.get("title", ""), body=body, expected=expected)
@@ -98,7 +100,7 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
             await tracker.edit_comment(item.number, comment, who, body, form.get("former_body", ""))
             return f"#comment-{comment}"
         case "labels" | "assignees" | "reviewers":
-            await _change_names(place, item, who, form, action)
+            await _change_names(repository_visit, item, who, form, action)
         case "retarget":
             expected = {"target": form.get("former_target", "")}
             await tracker.edit(item.number, who, target=form.get("new_target", ""), expected=expected)
@@ -108,12 +110,12 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
             await tracker.dismiss(item.number, who, form.get("reviewer", ""))
             return "#merge"
         case "merge":
-            await _merge(place, item, who, form)
+            await _merge(repository_visit, item, who, form)
         case _ if action in VERDICTS:
             if action != WITHDRAW:
                 # If the verdict would be refused, the comments on lines stay unsent too.
                 tracker.check_shown(item.number, head, form.get("target"))
-                await _send(place, item, who, form)
+                await _send(repository_visit, item, who, form)
             target, tip = form.get("target"), form.get("tip")
             await tracker.review(item.number, who, action, head, body, target=target, tip=tip)
             return "#merge"
@@ -122,31 +124,38 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
     return ""
 
 
-async def _comment(place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str]) -> str:
+async def _comment(
+    repository_visit: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str]
+) -> str:
     """Sends the comments on lines, the replies and the main comment. That may be empty beside others."""
     body = form.get("body", "")
-    fragment = await _send(place, item, who, form)
+    fragment = await _send(repository_visit, item, who, form)
     if fragment and not body.strip():
         return fragment
-    comment = await place.tracker.add_comment(item.number, who, body)
+    comment = await repository_visit.tracker.add_comment(item.number, who, body)
     return f"#comment-{comment.number}"
 
 
 async def _set_thread_state(
-    place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str], field: str, state: str
+    repository_visit: RepositoryVisit,
+    item: TrackerItem,
+    who: Principal,
+    form: dict[str, str],
+    field: str,
+    state: str,
 ) -> str:
     """Resolves or reopens the thread whose reply box is `field`, together with that reply."""
     thread = number({"thread": field[len("body:") :]}, "thread")
-    await place.tracker.set_thread_state(item.number, thread, who, state, form.get(field, ""))
+    await repository_visit.tracker.set_thread_state(item.number, thread, who, state, form.get(field, ""))
     form.pop(field, None)
     return f"#thread-{thread}"
 
 
 async def _set_state(
-    place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str], state: str
+    repository_visit: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str], state: str
 ) -> None:
     """Closes or reopens an item, after sending the comment that was typed with it."""
-    tracker = place.tracker
+    tracker = repository_visit.tracker
     body = form.get("body", "")
     if body.strip() and tracker.may_edit(item, who):
         await tracker.add_comment(item.number, who, body)
@@ -155,19 +164,21 @@ async def _set_state(
 
 
 async def _change_names(
-    place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str], field: str
+    repository_visit: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str], field: str
 ) -> None:
     """Applies the visitor's changes to the labels, assignees or reviewers, and keeps those of others."""
-    tracker = place.tracker
+    tracker = repository_visit.tracker
     old = names_in(form.get(f"former_{field}", ""))
     new = names_in(form.get(field, ""))
     changes = {"labels": tracker.label, "assignees": tracker.assign, "reviewers": tracker.request_review}
     await changes[field](item.number, who, add=sorted(new - old), remove=sorted(old - new))
 
 
-async def _merge(place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str]) -> None:
+async def _merge(
+    repository_visit: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str]
+) -> None:
     """Merges a patch, and then sends the comments that were typed on its page."""
-    tracker = place.tracker
+    tracker = repository_visit.tracker
     body = form.get("body", "")
     await tracker.merge(
         item.number,
@@ -179,6 +190,6 @@ async def _merge(place: RepositoryVisit, item: TrackerItem, who: Principal, form
         delete_branch="delete_branch" in form,
     )
     del form[unsent.MESSAGE]
-    await _send(place, item, who, form)
+    await _send(repository_visit, item, who, form)
     if body.strip():
         await tracker.add_comment(item.number, who, body)
