@@ -7,8 +7,10 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from unittest.mock import Mock
 
 import pytest
+from click.testing import CliRunner
 
 from aspenfs.access.cli import remote, requests, saved_logins
+from aspenfs.access.cli.login import logout
 from aspenfs.console.output import Failure
 from tests.support.web.self_signed import make
 
@@ -67,6 +69,27 @@ def test_a_member_that_lacks_a_command_is_suspected_of_an_older_release(monkeypa
     with pytest.raises(Failure) as refused:
         requests.post(Mock(timeout_s=60), login, 60, "identity.resolve", {})
     assert "older release" in refused.value.advice
+
+
+@pytest.mark.parametrize(
+    ("error", "is_kept"), [(None, False), (Failure("no member answers"), True), (KeyboardInterrupt(), True)]
+)
+def test_a_worker_that_finds_its_token_revoked_finds_the_logout_too(tmp_path, monkeypatch, error, is_kept):
+    def revoke(*_):
+        tokens_at_revocation.append(saved_logins.load().logins[login.address].token)
+        if error:
+            raise error
+
+    tokens_at_revocation = []
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setattr(remote, "send", revoke)
+    login = saved_logins.SavedLogin("http://127.0.0.1:8200", token="t")
+    with saved_logins.editing() as saved:
+        saved.logins[login.address] = login
+    before = saved_logins.load().logins
+    result = CliRunner().invoke(logout, [login.address], obj=Mock(timeout_s=1))
+    assert tokens_at_revocation == [""]
+    assert (bool(result.exit_code), saved_logins.load().logins == before) == (is_kept, is_kept)
 
 
 def stranger(tmp_path):
