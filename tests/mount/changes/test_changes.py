@@ -258,14 +258,17 @@ def test_the_manuals_page(cluster):
     type_in(cluster[1], [step for session in sessions("docs/changes.md") for step in session])
 
 
-def test_an_upgraded_node_says_that_it_records_no_writers_until_it_is_told_to():
+def test_an_upgraded_node_records_writers_from_its_start_and_says_why_earlier_changes_have_none():
     with closing(releases.SIXTH()) as release, Cluster(1, network=Loopback(1)) as cluster:
-        release.found(node := cluster[1])
+        release.used_by(node := cluster[1])
+        node.init()
         open_secrets(cluster)
         node.sh("echo 1 | tee kv/k secrets/secret/s")
+        releases.upgrade_at_once(cluster)
+        open_secrets(cluster)
         for command in ("changes kv", "kv history k", "secrets history secret/s"):
-            assert "aspen changes --record-writers" in node.sh(f"aspen {command} 2>&1")
-        node.sh("aspen changes --record-writers; echo 2 | tee kv/k secrets/secret/s")
+            assert "feature level 8" in node.sh(f"aspen {command} 2>&1")
+        node.sh("echo 2 | tee kv/k secrets/secret/s")
         for path in ("kv", "secrets"):
             assert [line["writer"] and line["writer"]["account"] for line in lines(node, path)] == [
                 None,

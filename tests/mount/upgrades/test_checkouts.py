@@ -5,7 +5,6 @@ from contextlib import closing
 
 import pytest
 
-from aspenfs.state_machine import levels
 from tests.support.forge.deploys import ComparedSite, compare_in_turns
 from tests.support.forge.gits import commit, git, make
 from tests.support.mount import releases
@@ -16,6 +15,9 @@ SMALL_LOG = True
 pytestmark = pytest.mark.timeout(300)
 
 
+OWN_CHECKOUTS_LEVEL = 8  # that of release 0.7.0
+
+
 def deploy(node, command):
     """Runs git with the shared work tree, and returns the version that is deployed afterwards."""
     git(node.mountpoint, "--git-dir=forge/site.git", "--work-tree=files", *command.split())
@@ -23,7 +25,7 @@ def deploy(node, command):
 
 
 def wait_for_own_checkouts(cluster, node):
-    cluster.wait_for(lambda: int((node.status() or {}).get("feature_level", 0)) >= levels.LOWEST_SERVED)
+    cluster.wait_for(lambda: int((node.status() or {}).get("feature_level", 0)) >= OWN_CHECKOUTS_LEVEL)
 
 
 @pytest.fixture
