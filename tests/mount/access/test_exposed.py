@@ -116,7 +116,11 @@ def test_a_wrapped_read_whose_version_an_older_release_has_not_recorded_is_liste
         release.used_by(cluster[1])
         team = Team(cluster)
         team.put("wrapped", password="x")
-        team.read("secret/data/wrapped", team.add("wes"), wrap_ttl_s=60)
+        team.node.sh(
+            f"echo '{PASSWORD}' | aspen account add wes --admin --password-file -"
+        )  # its own command
+        token = team.write("auth/userpass/login/wes", password=PASSWORD)["auth"]["client_token"]
+        team.read("secret/data/wrapped", token, wrap_ttl_s=60)
         team.node.stop()
         releases.upgrade(team.node)
         team.node.start()

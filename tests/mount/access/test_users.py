@@ -285,16 +285,22 @@ def test_a_restart_opens_no_private_history_and_closes_no_public_one(mount):
 
 @pytest.fixture
 def upgraded():
-    """A node at the lowest feature level, which only an earlier release makes."""
+    """A node that had the lowest feature level, and a revision of that time at which a directory existed."""
     with closing(releases.SIXTH()) as release, closing(Mount()) as node:
         release.used_by(node)
-        node.start().stop()
+        # At that level no removal is recorded. Then only the keys below show that there was a directory.
+        with connect(node.start(), 0) as root:
+            put(root, b"own/unrecorded")
+            revision = put(root, b"own/unrecorded/key")
+            delete(root, b"own/unrecorded")
+            delete(root, b"own/unrecorded/key")
+        node.stop()
         releases.upgrade(node)
-        yield node.start()
+        yield node.start(), revision
 
 
 def test_a_restart_does_not_open_the_own_key_of_a_removed_private_directory(upgraded):
-    mount = upgraded
+    mount, before_upgrade = upgraded
     top, private = mount.mountpoint / "kv" / "own", ("removed", "moved", "replaced", "restored", "swapped/in")
     with connect(mount, 0) as root:
         for name in (b"restored", b"implicit/key", b"swapped/key", b"other/key"):
@@ -303,10 +309,9 @@ def test_a_restart_does_not_open_the_own_key_of_a_removed_private_directory(upgr
         delete(root, b"own/restored")
         for name in (*private, "public"):
             (top / name).mkdir(0o700 if name in private else 0o755)
-        # An older release records no removal. Then only the keys below show that there was a directory.
-        for name in (*private, "public", "plain", "unrecorded", "unrecorded/key"):
+        for name in (*private, "public", "plain"):
             old = put(root, b"own/" + name.encode(), b"then")
-        for name in (b"removed", b"replaced", b"public", b"plain", b"unrecorded", b"unrecorded/key"):
+        for name in (b"removed", b"replaced", b"public", b"plain"):
             delete(root, b"own/" + name)
     (top / "removed").rmdir()
     (top / "public").rmdir()
@@ -318,8 +323,9 @@ def test_a_restart_does_not_open_the_own_key_of_a_removed_private_directory(upgr
     shown = []
     for name in (*private, "unrecorded", "public", "plain"):
         key = b"own/" + name.encode()
+        revision = before_upgrade if name == "unrecorded" else old
         with connect(mount, NOBODY) as user, suppress(errors.Compacted):
-            shown += [name for _ in user.range(key, key + b"\0", revision=old)]
+            shown += [name for _ in user.range(key, key + b"\0", revision=revision)]
     assert shown == ["public", "plain"]
 
 
