@@ -1,8 +1,10 @@
 """`aspen topic publish` and `consume` from the portable `aspen`, on a host without a mount."""
 
 import json
+import os
 import random
 import re
+import subprocess
 
 import pytest
 
@@ -81,6 +83,54 @@ def test_what_a_login_cannot_do_is_refused_with_the_next_step(site, tmp_path):
     ]:
         assert words in host.refuses(line), line
     assert site.aspen("topic consume refusals") == ""
+
+
+def test_the_nightly_job_of_two_uids_and_a_login_runs_once(site, tmp_path):
+    host = site.host(tmp_path)
+    site.aspen("topic create nightly --queue --publisher * --consumer *")
+    site.aspen("topic group create nightly hosts")
+    page = (ROOT / "docs/topics.md").read_text()
+    nightly = "\n".join(re.findall(r"(?m)^> +(aspen topic \w+ nightly .*)", page))
+    outputs = []
+    for uid, node in zip((60997, 60998), site.cluster.living, strict=False):
+        ids = {"user": uid, "group": uid, "extra_groups": []}
+        environment = {**os.environ, **node.environment}
+        outputs.append(
+            subprocess.check_output(nightly, shell=True, text=True, cwd="/", env=environment, **ids)
+        )
+    assert [*outputs, host.says(nightly)] == ["running the backup\n", "", ""]
+
+    site.aspen("topic publish nightly a b c --producer mixed")
+    publishing = ["aspen", "topic", "publish", "nightly", "x", "b", "z", "--producer", "mixed", "--json"]
+    lines = subprocess.check_output(publishing, cwd="/", env=environment, **ids).splitlines()
+    assert [json.loads(line)["repeated"] for line in lines] == [False, True, False]
+
+
+def test_a_burst_takes_over_from_a_dead_worker_and_reports_a_failing_job(site, tmp_path):
+    host = site.host(tmp_path)
+    make_topic(site, "burst", "--timeout 3s")
+    site.aspen("topic publish burst later --delay 7d")
+    site.aspen("topic publish burst first")
+    burst = "aspen topic consume burst -g g --burst"
+    with host.running(f"{burst} --exec 'echo > started; sleep 1000'") as dying:
+        assert wait_for(lambda: host.read("started"), DEADLINE_S)
+        site.aspen("topic publish burst other")
+        with host.running(f"{burst} --workers 2 {RECORD}") as waiting:
+            assert wait_for(lambda: host.read("done"), DEADLINE_S)
+            dying.kill()
+            assert waiting.wait(DEADLINE_S) == 0
+    assert sorted(host.read("done").split()) == ["first", "other"]
+
+    site.aspen("topic publish burst second")
+    failed = host.run(f"{burst} --retry-delay 1h --exec false")
+    assert (failed.returncode, "has failing jobs (1)" in failed.stderr) == (1, True)
+    with host.running("aspen topic consume burst -g g --exec true"):
+        assert wait_for(lambda: "messages of group g (2)" in host.read("log"), DEADLINE_S)
+    listing, retry, _ = re.findall("`aspen (.*?)`", failed.stderr)
+    assert "exit code 1" in site.aspen(listing)
+    site.aspen(retry)
+    assert site.aspen("topic consume burst -g g --burst --count 9") == "second\n"
+    assert "mutually exclusive" in host.refuses(f"{burst} --follow")
 
 
 def test_on_macos_a_long_job_stays_reserved_and_ends_with_its_worker(site, tmp_path):

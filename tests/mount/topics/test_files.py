@@ -215,15 +215,17 @@ def test_receive_ends_in_time_and_gives_key_headers_attempt_and_gap(topic: Path)
 PAGE = (Path(__file__).parents[3] / "docs/topics.md").read_text()
 
 
-def loop(group: Path, handler: str) -> list[str]:
+def loop(group: Path, handler: str, programs: Path) -> list[str]:
     """The command that runs the manual's shell loop, with BusyBox's shell and cat."""
     text = re.findall("```sh\n(.*?)```", PAGE, re.DOTALL)[0]
     script = text.replace("/mnt/aspen/topics/jobs/groups/workers", str(group))
-    return ["busybox", "sh", "-c", f"cat() {{ busybox cat; }}; handle() {{ {handler}; }}\n{script}"]
+    (programs / "handle").write_text(f"#!/bin/sh\n{handler}\n")
+    (programs / "handle").chmod(0o755)
+    return ["busybox", "sh", "-c", f"cat() {{ busybox cat; }}; PATH={programs}:$PATH\n{script}"]
 
 
 @pytest.mark.parametrize("deliveries", [5, 1])
-def test_the_loop_does_a_slow_job_once(topic: Path, deliveries: int) -> None:
+def test_the_loop_does_a_slow_job_once(topic: Path, deliveries: int, tmp_path: Path) -> None:
     call(topic, "create_group", group="slow", timeout_ms=1000, max_deliveries=deliveries)
     (topic / "publish").write_text("job\n")
     group, handler = (
@@ -235,7 +237,7 @@ def test_the_loop_does_a_slow_job_once(topic: Path, deliveries: int) -> None:
         facts = json.loads((group / "info").read_text())
         return facts["lag"] == facts["dead"] == 0
 
-    with subprocess.Popen(loop(group, handler), stdout=subprocess.PIPE) as worker:
+    with subprocess.Popen(loop(group, handler, tmp_path), stdout=subprocess.PIPE) as worker:
         try:
             assert wait_for(is_done, 60)
         finally:
@@ -244,7 +246,7 @@ def test_the_loop_does_a_slow_job_once(topic: Path, deliveries: int) -> None:
 
 
 def test_the_loop_over_next_fails_when_it_cannot_read(tmp_path: Path) -> None:
-    assert subprocess.call(loop(tmp_path, ":"), timeout=DEADLINE_S) == 1
+    assert subprocess.call(loop(tmp_path, ":", tmp_path), timeout=DEADLINE_S) == 1
 
 
 def test_waiting_reads_are_bounded_and_can_be_interrupted(topic: Path) -> None:

@@ -4,6 +4,7 @@ import re
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -24,7 +25,7 @@ def stack(cluster: Cluster) -> Iterator[ExitStack]:
     cluster[1].call("topic.delete", topic="jobs", timeout_s=60)
 
 
-def test_the_page_is_true_across_hosts(cluster: Cluster, stack: ExitStack) -> None:
+def test_the_page_is_true_across_hosts(cluster: Cluster, stack: ExitStack, tmp_path: Path) -> None:
     def start(node: Node, script: str) -> Any:
         script = script.replace("/mnt/aspen", str(node.mountpoint))
         process = stack.enter_context(subprocess.Popen(["bash", "-c", script], stdout=subprocess.PIPE))
@@ -36,7 +37,9 @@ def test_the_page_is_true_across_hosts(cluster: Cluster, stack: ExitStack) -> No
     assert cluster[2].sh("ls topics/jobs/0; cat topics/jobs/groups/workers/lag").split() == list("0122")
     tail = start(cluster[2], "exec tail -s 0.1 -n 1 -f /mnt/aspen/topics/jobs/stream")
     loop = re.findall(r"```sh\n(cd .*?)```", PAGE, re.DOTALL)[0]
-    worker = start(cluster[3], f"handle() {{ echo $1; }}\n{loop}")
+    (tmp_path / "handle").write_text("#!/bin/sh\necho $1\n")
+    (tmp_path / "handle").chmod(0o755)
+    worker = start(cluster[3], f"PATH={tmp_path}:$PATH\n{loop}")
     assert tail.readline() == b"of two lines\n"
     assert [worker.readline(), worker.readline()] == [b"resize b.png\n", b"one message of two lines\n"]
     cluster[1].sh("echo late > topics/jobs/publish")

@@ -68,6 +68,8 @@ class LoginTopics(AbstractContextManager["LoginTopics"]):
         path = f"topics/{topic}/groups/{group}"
         if action == "groups":
             return self._describe(path)
+        if action == "next_jobs":
+            return self._next_jobs(path)
         if action == "receive":
             return self._receive(path, params["limit"], params["wait_ms"])
         if action in ("ack", "nack", "extend"):
@@ -95,6 +97,12 @@ class LoginTopics(AbstractContextManager["LoginTopics"]):
                 )
             raise
         return ControlResponse(None, [{**answer, "mode": model.COMPETING}])
+
+    def _next_jobs(self, path: str) -> ControlResponse:
+        answer = self.login.post(f"{path}/receive", {"limit": 0}, self._silence_s)
+        if "next_jobs" not in answer:
+            raise errors.NotSupported("--burst needs members of release 0.11.0 or newer: upgrade them")
+        return ControlResponse(answer["next_jobs"], [])
 
     def _receive(self, path: str, limit: int, wait_ms: int) -> ControlResponse:
         fields = {"limit": limit, "wait_ms": wait_ms}
