@@ -251,7 +251,7 @@ class _Attempt:
             if change.name in proposals:
                 await self._propose(change, proposals[change.name])
             else:
-                await self._change(change, merging)
+                await self._change(change, merging, is_copy=not closes)
         new_values = (change.new for change in changes)
         old_values = (change.old for change in changes)
         await check_complete(self._repository, new_values, old_values)
@@ -325,7 +325,7 @@ class _Attempt:
         self._written += changes  # they change only with the patch's row, which is compared
         self.patches.append(pushed)
 
-    async def _change(self, change: RefChange, merging: TrackerItem | None) -> None:
+    async def _change(self, change: RefChange, merging: TrackerItem | None, *, is_copy: bool) -> None:
         """Checks the change of one ref against the policy and the history, and adds it to the plan."""
         repository = self._repository
         settings = self._settings
@@ -351,7 +351,7 @@ class _Attempt:
         if new is not None and not new.startswith(SYMBOLIC):
             is_protected_tag = rules and name.startswith(TAGS)  # its checks are those of its commit
             commit = await peeled(repository, new.decode()) if is_protected_tag else new.decode()
-            await self._admit(change, commit, rules, merging)
+            await self._admit(change, commit, rules, merging, is_copy=is_copy)
         if old != new:
             self._written.append(change)
 
@@ -418,9 +418,18 @@ class _Attempt:
             raise self._refusal(change, "it may only be fast-forwarded").because(Reason.FAST_FORWARD_ONLY)
 
     async def _admit(
-        self, change: RefChange, commit: str, rules: Sequence[RefRule], merging: TrackerItem | None
+        self,
+        change: RefChange,
+        commit: str,
+        rules: Sequence[RefRule],
+        merging: TrackerItem | None,
+        *,
+        is_copy: bool,
     ) -> None:
-        """Checks the required approvals and checks, and marks the commit's patch, if any, as merged."""
+        """Checks the required approvals and checks, and marks the commit's patch, if any, as merged.
+
+        `is_copy` is true for the copy of a history, as by a mirror or an import.
+        """
         issues = self._issues
         patches: list[TrackerItem] = []  # the open patches that this change would merge
         if change.name.startswith(HEADS) and issues.marked(change.name, limit=1):
@@ -436,7 +445,10 @@ class _Attempt:
         is_exempt = change.old == change.new or (
             change.old is None and self._settings.may_administer(self._who)
         )
-        if not is_exempt and any(rule.approvals or rule.checks for rule in rules):
+        has_requirements = any(rule.approvals or rule.checks for rule in rules)
+        # Any rule keeps a push from merging a patch against a request for changes.
+        merges_into_protected_branch = bool(rules and patches) and not is_copy
+        if not is_exempt and (has_requirements or merges_into_protected_branch):
             patches = [await without_lost_rebases(self._repository, patch, change.old) for patch in patches]
             if merging is None:  # a push of a patch's head merges it too
                 patches = [

@@ -34,7 +34,7 @@ class PatchProgress(NamedTuple):
 def tally_of(repository: Repository, patch: TrackerItem) -> ReviewTally:
     """Judges the reviews by all approval rules of the branch together, or else as those of writers."""
     settings = repository.settings
-    lists = reviewer_lists(repository, settings, patch.ref)
+    lists = reviewer_lists(rules_of(repository, settings, patch.ref))
     return ReviewTally(settings, patch, lists, repository.former_names)
 
 
@@ -53,19 +53,17 @@ def progress_of(repository: Repository, patch: TrackerItem) -> PatchProgress:
 
     tally = tally_of(repository, patch)
     approvals = tally.approvals
-    has_objection = bool(tally.objections)
 
     is_accepted = checks == SUCCESS if checks else approvals > 0
     meets_rules = not unmet_requirements(settings, rules, patch, results, repository.former_names)
-    has_passed = is_accepted and meets_rules and not has_objection
     failed_checks = tuple(name for name, state in states.items() if state == "failure")
     return PatchProgress(
         checks=checks,
         failed_checks=failed_checks,
         approvals=approvals,
         required_approvals=max((rule.approvals for rule in rules), default=0),
-        has_objection=has_objection,
-        is_ready=has_passed and _is_offered(repository, patch),
+        has_objection=bool(tally.objections),
+        is_ready=is_accepted and meets_rules and _is_offered(repository, patch),
     )
 
 

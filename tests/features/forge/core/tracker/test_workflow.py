@@ -4,6 +4,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.forge.core.ports import NO_UID, Principal
+from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.core.tracker.tracker import Tracker
 from aspenfs.features.forge.service import events
 from tests.features.forge.tracker_samples import TOPIC
@@ -39,6 +40,44 @@ async def test_a_request_for_changes_stands_until_it_is_lifted(team: Team, lift)
             await refused
     await (tracker.dismiss(1, ADMIN, "bob") if lift == "dismiss" else tracker.review(1, BOB, lift))
     assert (await tracker.merge(1, ANN)).merged_as == head
+
+
+@pytest.mark.parametrize("rule", [None, {"fast_forward": True}])
+@pytest.mark.parametrize("lift", ["approve", "withdraw", "dismiss"])
+@in_team
+async def test_a_request_for_changes_blocks_a_merge_that_needs_no_approval(team: Team, rule, lift):
+    tracker, head = team.tracker, await team.propose()
+    if rule:
+        await team.protect(**rule)
+    for who in (BOB, READER, ANN):  # a mere reader and the patch's opener block nothing
+        patch = await tracker.review(1, who, "request-changes")
+    assert await tracker.status(patch) == ["bob requests changes"]
+    with pytest.raises(errors.NotPermitted, match="bob requests changes"):
+        await tracker.merge(1, ADMIN)
+    await (tracker.dismiss(1, ADMIN, "bob") if lift == "dismiss" else tracker.review(1, BOB, lift))
+    assert (await tracker.merge(1, ANN)).merged_as == head
+
+
+@in_team
+async def test_a_request_for_changes_that_overtakes_a_merge_blocks_it(team: Team):
+    await team.propose()
+    team.store.overtaking = lambda: team.tracker.review(1, BOB, "request-changes")
+    with pytest.raises(errors.NotPermitted, match="bob requests changes"):
+        await team.tracker.merge(1, ANN)
+
+
+@pytest.mark.parametrize("has_rule", [False, True])
+@in_team
+async def test_a_request_for_changes_stops_no_import_and_no_push_without_a_rule(team: Team, has_rule):
+    head = await team.propose()
+    await team.tracker.review(1, BOB, "request-changes")
+    push = [RefChange(MAIN.encode(), team.first.encode(), head.encode())]
+    if has_rule:
+        await team.protect(fast_forward=True)
+        with pytest.raises(errors.NotPermitted, match="bob requests changes"):
+            await change_refs(team.repository, push, ANN, 1, closes=True)
+    await change_refs(team.repository, push, ANN, 1, closes=not has_rule)  # an import closes no issues
+    assert team.ref(MAIN) == head
 
 
 @in_team
