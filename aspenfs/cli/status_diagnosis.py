@@ -25,8 +25,8 @@ from aspenfs.host.problem import ClusterProblem
 
 UNIX_SOCKETS: Final = Path("/proc/net/unix")
 _TAIL_BYTES: Final = 4096  # of daemon.log, for its last line
-# The error with which a daemon has ended, as logged by itself, by its keeper, or by a daemon of 0.1.0.
-_LAST_WORDS: Final = re.compile(r" ERROR (?:aspenfs\.daemon\.process|aspenfs\.daemon\.keeper|__main__) (.*)")
+# The error with which a daemon has ended, as logged by itself or by its keeper.
+_LAST_WORDS: Final = re.compile(r" ERROR (?:aspenfs\.daemon\.process|aspenfs\.daemon\.keeper) (.*)")
 _WAITING: Final = re.compile(r" INFO aspenfs\.daemon\.client (not mounted yet: .*)")
 _DISK_FAILURES: Final = (errno.EIO, errno.EUCLEAN, errno.EBADMSG)  # the last two: a damaged file system
 _BOUND: Final = "/ctl.soc~"  # the name under which the daemon binds its socket (control/server.py)

@@ -321,7 +321,7 @@ def test_a_killed_daemon_is_told_from_a_stopped_one(directory: Path) -> None:
     assert "daemon.log" in output
 
 
-@pytest.mark.parametrize("logger", ["__main__", "aspenfs.daemon.process"])
+@pytest.mark.parametrize("logger", ["aspenfs.daemon.keeper", "aspenfs.daemon.process"])
 def test_what_a_daemon_ended_with_is_told(directory: Path, logger: str) -> None:
     log = directory / "daemon.log"
     log.write_text(f"2026-01-01 00:00:00,000 ERROR {logger} entries are lost: join again\n")

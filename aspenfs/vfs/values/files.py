@@ -12,7 +12,7 @@ from aspenfs.vfs.values.draft_buffer import Span
 
 # Among the flags of an open with O_TRUNC or O_CREAT: the caller keeps a draft, so the tree neither empties
 # nor creates the key yet. For reading a secret: the caller gets the draft of its user. Linux does not use
-# this bit, and a member of release 0.3.0 ignores it.
+# this bit.
 O_DRAFT: Final = 1 << 30
 # A member adds this flag when a client goes on with a key that it had open, which may be unlinked by now.
 O_RESUMED: Final = 1 << 29

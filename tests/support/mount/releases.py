@@ -46,13 +46,8 @@ class Release:
 
 
 FIRST: Final = functools.partial(Release, "0.1.0")
-SECOND: Final = functools.partial(Release, "0.2.0")
-THIRD: Final = functools.partial(Release, "0.3.0")
-FOURTH: Final = functools.partial(Release, "0.4.0")
-FIFTH: Final = functools.partial(Release, "0.5.0")
 SIXTH: Final = functools.partial(Release, "0.6.0")
 SEVENTH: Final = functools.partial(Release, "0.7.0")
-EIGHTH: Final = functools.partial(Release, "0.8.0")
 NINTH: Final = functools.partial(Release, "0.9.0")
 TENTH: Final = functools.partial(Release, "0.10.0")
 # Only this release runs beside the code under test. Earlier ones write data that it must open.

@@ -1,11 +1,10 @@
 """Stores the receipts of ended sessions, so that a client without a table of slots learns at any member what
-became of its calls. Only release 0.4.0, as a client or among the members, needs that.
+became of its calls. A connection has no table if it began while the cluster had no space for one.
 
     f/a DIGEST    msgpack `Receipt`
     f/a RANDOM    an unlinked open key with a short lease, while its client changes members (`KvScope.park`)
 
-DIGEST is that of the session's name, which only its client knows. A receipt has nothing of a secret. Older
-releases store these rows without reading them.
+DIGEST is that of the session's name, which only its client knows. A receipt has nothing of a secret.
 """
 
 import hashlib

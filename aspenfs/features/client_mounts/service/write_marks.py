@@ -1,5 +1,5 @@
 """Reports to a client without a table of slots the states through which its writes take a file, each before
-it can be committed. Only release 0.4.0, as a client or among the members, needs that.
+it can be committed. A connection has no table if it began while the cluster had no space for one.
 
 A state is named by the file's ctime. After this member's death the client finds by them which of its writes
 are committed, and whether anybody else has changed the file (`tree/kept_writes.py`).

@@ -1,7 +1,8 @@
 """The recovery of calls and writes after a connection that had no table of slots.
 
-That is a connection to a member of release 0.4.0, or to a cluster that still has one. Its member remembers
-the outcomes of the last calls, and stores them as a *receipt* when it ends the session in order.
+That is one which began while the cluster had no space for a table, or whose table has expired.
+Its member remembers the outcomes of the last calls, and stores them as a *receipt* when it ends the session
+in order.
 
 Before each write such a member reports the file's ctime and size, and before each transaction the next ctime.
 The ctime from `settle` then shows which writes have landed, and among appends the size does. One that was

@@ -39,8 +39,6 @@ class KeyLocks:
         self.former: dict[int, tuple[int, ...]] = mount.table("kv.former locks", tuple)
         # A new journal has no lock number yet, so `HostLocks.databases` also has it as its negative inode.
         self._host = locks.host
-        inherited = mount.table("kv.databases")  # from release 0.5.0
-        self._host.databases.update({-ino: inherited.pop(ino) for ino in list(inherited)})
 
     @property
     def times_lost(self) -> int:

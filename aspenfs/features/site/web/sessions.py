@@ -9,8 +9,7 @@ The cookie's value is base64url of the keyring's term (u32), a salt (24 bytes), 
 data. The key is HMAC-SHA256 of `aspenfs pages session 1` and the salt, under the current term's row key for a
 salt of zeros. It encrypts one text, so the nonce is zero.
 
-The salt is `reveals1` and 16 random bytes. Releases up to 0.5.0 accept such a cookie, but their own lack that
-mark, and open none of the pages that are newer.
+The salt is `reveals1` and 16 random bytes. A cookie without that mark is refused.
 
 If the sign-in has made the token by a login, a zero byte precedes it, and signing out revokes it.
 
@@ -63,22 +62,17 @@ class SessionCookies:
             data = base64.urlsafe_b64decode(cookie + "==")
             term, salt, end_s = _HEAD.unpack_from(data)
             await self._keys.refresh()
-            if term != self._keys.term:
+            if term != self._keys.term or not salt.startswith(_MARK):
                 return None
             token = (await self._cipher(term, salt)).decrypt(_NONCE, data[_HEAD.size :], data[: _HEAD.size])
         except (ValueError, struct.error, InvalidTag):
             return None
         return token.decode() if self._clock.time_ns() < end_s * 10**9 else None
 
-    def is_outdated(self, cookie: str) -> bool:
-        """Whether a cookie that `open` has accepted was made by a release up to 0.5.0."""
-        _, salt, _ = _HEAD.unpack_from(base64.urlsafe_b64decode(cookie + "=="))
-        return not salt.startswith(_MARK)
-
     def is_recent(self, cookie: str) -> bool:
         """Whether a cookie that `open` has accepted was made in the last RECENT_S."""
-        _, salt, end_s = _HEAD.unpack_from(base64.urlsafe_b64decode(cookie + "=="))
-        return bool(salt.startswith(_MARK) and self._clock.time_ns() < (end_s - SESSION_S + RECENT_S) * 10**9)
+        _, _, end_s = _HEAD.unpack_from(base64.urlsafe_b64decode(cookie + "=="))
+        return bool(self._clock.time_ns() < (end_s - SESSION_S + RECENT_S) * 10**9)
 
     async def _cipher(self, term: int, salt: bytes) -> AESGCM:
         # A fixed salt, so that made-up cookies do not push the keys of rows out of their cache.

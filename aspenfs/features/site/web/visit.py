@@ -80,7 +80,6 @@ class Visit:
 
     `token` is not verified yet; `name` is its holder, for display. `form` is set only after the origin check.
     `is_recent`: the visitor has signed in within the last minutes. `is_admitted`: `Site.admit` has passed.
-    `is_outdated`: the session dates from a release whose cookies could not reach keys or secrets.
     `audits_itself`: the page's requests are audited one by one, so the check of its token needs no record.
     """
 
@@ -91,7 +90,6 @@ class Visit:
     name: str = ""
     is_recent: bool = False
     is_admitted: bool = False
-    is_outdated: bool = False
     audits_itself: bool = False
     concealed: ConcealedTexts = field(default_factory=ConcealedTexts)
     # By section: what gives the number beside its title in the menu. `SiteSection.identify` adds them.

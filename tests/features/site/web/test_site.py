@@ -39,7 +39,7 @@ def test_a_cookie_opens_only_unchanged_in_time_and_in_its_cluster() -> None:
         assert trio.run(same.open, other) is None
 
 
-def test_a_session_is_recent_for_some_minutes_unless_an_earlier_release_has_made_it(monkeypatch):
+def test_a_session_is_recent_for_some_minutes_and_one_of_release_0_5_0_is_refused(monkeypatch):
     entropy = SystemEntropy()
     keys = Keyring.new(entropy)
     now, later = (SessionCookies(keys, clock, entropy) for clock in (SystemClock(), Later(RECENT_S)))
@@ -48,11 +48,7 @@ def test_a_session_is_recent_for_some_minutes_unless_an_earlier_release_has_made
     with monkeypatch.context() as earlier:
         earlier.setattr("aspenfs.features.site.web.sessions._MARK", b"")
         cookie = trio.run(now.seal, "token")
-    assert (trio.run(now.open, cookie), now.is_recent(cookie), now.is_outdated(cookie)) == (
-        "token",
-        False,
-        True,
-    )
+    assert trio.run(now.open, cookie) is None
 
 
 @pytest.mark.parametrize(

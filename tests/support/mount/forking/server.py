@@ -29,12 +29,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 def import_all(package) -> None:
     for found in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
         if not found.name.endswith((".sim", ".libtap", ".tunnel.process")):
-            try:
-                module = importlib.import_module(found.name)
-            except ModuleNotFoundError as error:
-                if error.name != "hypercorn":  # release 0.2.0 needs it for `http=` alone
-                    raise
-                continue
+            module = importlib.import_module(found.name)
             if found.ispkg:
                 import_all(module)
 
