@@ -20,7 +20,6 @@ from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.git_process import capture_git
 from aspenfs.limits import CHUNK_BYTES_MAX, GIB, KIB
 from aspenfs.seams import Clock
-from aspenfs.state_machine import levels
 from aspenfs.state_machine.types import prefix_end
 
 _INLINE_BYTES: Final = 64 * KIB  # hashing that much takes less time than a thread's turn
@@ -36,10 +35,8 @@ Read = Callable[[int], Awaitable[bytes]]  # returns that many of the next bytes,
 async def receive(repository: Repository, pointer: Pointer, read: Read, clock: Clock) -> None:
     """Stores an object from a stream, with a few chunks in memory. The caller has checked the rights.
 
-    Raises InvalidArgument if the bytes are not those that `pointer` names, and NoSpace, Stale or
-    UpgradeNeeded.
+    Raises InvalidArgument if the bytes are not those that `pointer` names, and NoSpace or Stale.
     """
-    await repository.store.require_level(levels.LFS)
     identity = os.urandom(UPLOAD_ID_BYTES)
     upload = LfsUpload(repository.lfs, identity, repository.still_exists)
     try:

@@ -175,8 +175,7 @@ class LfsObjects:
 class LfsUpload:
     """Stores one object, chunk by chunk. It is invisible until `publish`; the caller verifies it before that.
 
-    `alive` returns a compare that the repository is not deleted. The caller has required `levels.LFS`, and
-    ends with `release` in any case.
+    `alive` returns a compare that the repository is not deleted. The caller ends with `release` in any case.
     """
 
     def __init__(self, objects: LfsObjects, upload: bytes, alive: Callable[[], Compare]) -> None:
