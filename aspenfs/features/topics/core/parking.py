@@ -20,11 +20,11 @@ from aspenfs.features.topics.core.pending_txn import PendingTxn
 class Parking:
     """The parked jobs of one group, during one request. It implements `ParkedJobs`."""
 
-    def __init__(self, draft: PendingTxn, group: ConsumerGroup, spans: Sequence[rows.MessageSpan]) -> None:
-        self._draft = draft
+    def __init__(self, txn: PendingTxn, group: ConsumerGroup, spans: Sequence[rows.MessageSpan]) -> None:
+        self._txn = txn
         self._group = group
         self._spans = spans
-        self.rows = JobRows(draft, spans[0].topic_id, group)
+        self.rows = JobRows(txn, spans[0].topic_id, group)
         self._has_due_changed = False  # since `ConsumerGroup.next_due_ms` was computed
 
     # --- out of the group's row ---
@@ -33,31 +33,31 @@ class Parking:
         return self.rows.first_of_key(key) is not None
 
     def may_park(self) -> bool:
-        return self._draft.may_park
+        return self._txn.may_park
 
     def has_room(self) -> bool:
-        return self._draft.has_room()
+        return self._txn.has_room()
 
     def park(self, place: Place) -> None:
         group = self._group
         if place in group.unsettled:
             self._settle_place(place)  # otherwise it would delete the new rows later
         job = group.pending.pop(place)
-        if job.key and not job.deliveries and group.is_queue and self._draft.knows_job_times:
+        if job.key and not job.deliveries and group.is_queue and self._txn.knows_job_times:
             job = self._pass_on_delay(place, job)
         # A job without a delay is due from now on, and so after those that have waited longer.
-        job = job._replace(due_ms=job.due_ms or self._draft.now_ms)
+        job = job._replace(due_ms=job.due_ms or self._txn.now_ms)
         number, offset = place
         lane = group.lanes[number]
         lane.parked_from = min(lane.parked_from, offset) if lane.parked else offset
         lane.parked += 1
         group.parked += 1
         group.parked_failing += job.has_failed
-        self._draft.set(self.rows.key(rows.JOB, place), rows.pack(*rows.job_fields(job)))
+        self._txn.set(self.rows.key(rows.JOB, place), rows.pack(*rows.job_fields(job)))
         if group.is_queue and job.has_failed:
-            self._draft.set(self.rows.index_key(rows.FAILED, job.failed_ms, place), b"")
+            self._txn.set(self.rows.index_key(rows.FAILED, job.failed_ms, place), b"")
         if job.key:
-            self._draft.set(self.rows.index_key(rows.CHAIN, job.key, place), b"")
+            self._txn.set(self.rows.index_key(rows.CHAIN, job.key, place), b"")
             self._give_turn(job.key)
         else:
             self._make_due(place, job)
@@ -68,8 +68,8 @@ class Parking:
         A job keeps this time, because the delayed job has finished when the job's age begins to matter.
         """
         last = self.rows.last_delay(job.key)
-        if job.due_ms > max(self._draft.now_ms, last.end_ms if last else 0):
-            self._draft.set(self.rows.held_key(job.key), rows.pack(job.due_ms, place))
+        if job.due_ms > max(self._txn.now_ms, last.end_ms if last else 0):
+            self._txn.set(self.rows.held_key(job.key), rows.pack(job.due_ms, place))
             return job
         return job._replace(held_ms=job.held_ms or self.rows.held_ms(job.key, place)) if last else job
 
@@ -92,7 +92,7 @@ class Parking:
             self._make_due(place, job)
 
     def _make_due(self, place: Place, job: PendingMessage) -> None:
-        self._draft.set(self.rows.index_key(rows.DUE, job.due_ms, place), b"")
+        self._txn.set(self.rows.index_key(rows.DUE, job.due_ms, place), b"")
         self._has_due_changed = True
 
     # --- back into the group's row ---
@@ -112,11 +112,11 @@ class Parking:
     def fetch(self, place: Place) -> None:
         """Makes a parked job pending. If it is behind its key, it must leave again in this request."""
         job = self._take(place)
-        self._group.pending[place] = job if job.due_ms > self._draft.now_ms else job._replace(due_ms=0)
+        self._group.pending[place] = job if job.due_ms > self._txn.now_ms else job._replace(due_ms=0)
 
     def fetch_due(self) -> Iterator[Place]:
         for due_ms, place in self.rows.by_time(rows.DUE):
-            if due_ms > self._draft.now_ms or not self._group.has_room():
+            if due_ms > self._txn.now_ms or not self._group.has_room():
                 return
             if self._has_ended(place):
                 self._remove(place)
@@ -165,21 +165,21 @@ class Parking:
     def settle(self) -> None:
         """Deletes outdated rows and parks waiting jobs, as far as the transaction has room."""
         group = self._group
-        draft = self._draft
-        while group.unsettled and draft.has_room():
+        txn = self._txn
+        while group.unsettled and txn.has_room():
             self._settle_place(next(iter(group.unsettled)))
         self._remove_ended()
-        if draft.may_park:
+        if txn.may_park:
             for place in reversed(group.to_park()):  # backwards, so a key's pending jobs precede its parked
-                if not draft.has_room():
+                if not txn.has_room():
                     break
                 self.park(place)
         if self._has_due_changed:
             due_ms, _ = next(self.rows.by_time(rows.DUE), (NEVER, None))
-            group.next_due_ms = due_ms if due_ms > draft.now_ms else 0
+            group.next_due_ms = due_ms if due_ms > txn.now_ms else 0
             self._has_due_changed = False
         if group.finished:
-            queue_retention.record_finished(draft, group, self._spans)
+            queue_retention.record_finished(txn, group, self._spans)
 
     def has_work_left(self) -> bool:
         """Whether a further `settle` would change something."""
@@ -188,23 +188,23 @@ class Parking:
 
     def _settle_place(self, place: Place) -> None:
         group = self._group
-        draft = self._draft
+        txn = self._txn
         key = group.unsettled.pop(place)
         if (job := self.rows.stored(place)) is not None:
-            draft.set(self.rows.key(rows.JOB, place), None)
-            draft.set(self.rows.index_key(rows.DUE, job.due_ms, place), None)
+            txn.set(self.rows.key(rows.JOB, place), None)
+            txn.set(self.rows.index_key(rows.DUE, job.due_ms, place), None)
             if key:
-                draft.set(self.rows.index_key(rows.CHAIN, key, place), None)
+                txn.set(self.rows.index_key(rows.CHAIN, key, place), None)
                 if self.rows.last_delay(key) == (job.due_ms, place):
-                    draft.set(self.rows.held_key(key), None)
+                    txn.set(self.rows.held_key(key), None)
             if group.is_queue and job.has_failed:
-                draft.set(self.rows.index_key(rows.FAILED, job.failed_ms, place), None)
+                txn.set(self.rows.index_key(rows.FAILED, job.failed_ms, place), None)
         if place not in group.pending and (copy := self.rows.copy(place)):
-            draft.set(self.rows.key(rows.COPY, place), None)
+            txn.set(self.rows.key(rows.COPY, place), None)
             group.copies -= 1
             group.copied_bytes -= copy.size
             if copy.upload:
-                draft.reference_upload(copy.upload, -1)
+                txn.reference_upload(copy.upload, -1)
         if key and group.parked:
             self._give_turn(key)
 
@@ -221,7 +221,7 @@ class Parking:
         """Removes the parked jobs of a lane in [first, end). Returns whether all of them are gone."""
         first = max(first, self._group.lanes[lane].parked_from)
         for offset in self.rows.parked_offsets(lane, first, end):
-            if not self._draft.has_room():
+            if not self._txn.has_room():
                 return False
             self._remove((lane, offset))
             self._settle_place((lane, offset))

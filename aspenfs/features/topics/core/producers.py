@@ -51,8 +51,8 @@ def _block_of(producer_id: bytes, number: int) -> bytes:
 class Producer:
     """One producer of one topic, during one request. Without a `caller` it keeps no fingerprints."""
 
-    def __init__(self, draft: PendingTxn, topic_id: int, name: bytes, caller: bytes | None) -> None:
-        self._draft = draft
+    def __init__(self, txn: PendingTxn, topic_id: int, name: bytes, caller: bytes | None) -> None:
+        self._txn = txn
         self._topic = pack_u64(topic_id)
         self._id = self._topic + name
         prefix = _USER_PREFIX.match(name)
@@ -83,7 +83,7 @@ class Producer:
                 for number in block_numbers:
                     self._check(number, messages[number - sequence], *known.get(number % _BLOCK, ()))
                 # A growing file may be published from its start each day, so its fingerprints must last.
-                if self._draft.get(self._key(block)) is None:
+                if self._txn.get(self._key(block)) is None:
                     self._set(block, *fingerprints)
         return [self._places[number - self._begin] if number >= self._begin else None for number in numbers]
 
@@ -149,19 +149,19 @@ class Producer:
         # A producer may compute the delay anew for each attempt.
         headers = {name: value for name, value in headers.items() if name != DELAY_HEADER}
         # Each attempt uploads a large payload under a new id.
-        chunks = rows.digests(self._draft.get(rows.UPLOAD + upload) or b"") if upload else []
+        chunks = rows.digests(self._txn.get(rows.UPLOAD + upload) or b"") if upload else []
         return short_hash(payload, key, sorted(headers.items()), chunks)
 
     def _block(self, number: int) -> bytes:
         return _block_of(self._id, number)
 
     def _get(self, name: bytes) -> tuple[Any, ...]:
-        row = self._draft.get(self._key(name)) or self._draft.get(self._key(name, days_ago=1))
+        row = self._txn.get(self._key(name)) or self._txn.get(self._key(name, days_ago=1))
         return rows.unpack(row) if row else ()
 
     def _set(self, name: bytes, *fields: Any) -> None:
-        self._draft.set(self._key(name), rows.pack(*fields))
+        self._txn.set(self._key(name), rows.pack(*fields))
 
     def _key(self, name: bytes, days_ago: int = 0) -> bytes:
         """Returns a row's key. It has the day of its writing, so that old rows can go as one range."""
-        return rows.PRODUCER + pack_u64(self._draft.now_ms // rows.DAY_MS + 1 - days_ago) + name
+        return rows.PRODUCER + pack_u64(self._txn.now_ms // rows.DAY_MS + 1 - days_ago) + name

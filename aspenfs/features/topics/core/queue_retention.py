@@ -47,27 +47,27 @@ def _hours(values: RowValues, topic_id: int, group: ConsumerGroup) -> list[_Hour
     return [_Hour(key, *rows.unpack(value)) for key, value in values.scan(prefix, prefix_end(prefix))]
 
 
-def record_finished(draft: PendingTxn, group: ConsumerGroup, spans: Sequence[rows.MessageSpan]) -> None:
+def record_finished(txn: PendingTxn, group: ConsumerGroup, spans: Sequence[rows.MessageSpan]) -> None:
     """Moves `ConsumerGroup.finished` into the FINISHED row of this hour."""
     topic_id = spans[0].topic_id
     partition_count = len(spans) - 1
-    key = rows.FINISHED + owner_of(topic_id, group) + pack_u64(draft.now_ms // _HOUR_MS)
-    if (value := draft.get(key)) is not None:
+    key = rows.FINISHED + owner_of(topic_id, group) + pack_u64(txn.now_ms // _HOUR_MS)
+    if (value := txn.get(key)) is not None:
         lowest, ends = map(list, rows.unpack(value))
     else:
-        earlier = _hours(draft, topic_id, group)
+        earlier = _hours(txn, topic_id, group)
         lowest = [NEVER] * partition_count
         ends = list(earlier[-1].ends) if earlier else [0] * partition_count
-        expired = [hour for hour in earlier if hour.expiry_ms <= draft.now_ms]
+        expired = [hour for hour in earlier if hour.expiry_ms <= txn.now_ms]
         if len(expired) > 1:  # the last of them says all that the others do
-            draft.drop(expired[0].key, expired[-1].key)
+            txn.drop(expired[0].key, expired[-1].key)
     for lane, offsets in group.finished.items():
         # A redriven job is in another topic, and a copied one has left its partition already.
         if lane < partition_count and offsets.stop > spans[lane].first:
             lowest[lane] = min(lowest[lane], offsets.start)
             ends[lane] = max(ends[lane], offsets.stop)
     group.finished.clear()
-    draft.set(key, rows.pack(lowest, ends))
+    txn.set(key, rows.pack(lowest, ends))
 
 
 class Removal(NamedTuple):
@@ -104,14 +104,14 @@ def removal(
     return Removal(ends, 0 if ends != firsts else due_ms)
 
 
-def trim_queue(draft: PendingTxn, name: str, is_urgent: bool) -> bool:
+def trim_queue(txn: PendingTxn, name: str, is_urgent: bool) -> bool:
     """Removes some of the messages that `removal` allows. Returns whether more may be due."""
-    topic = draft.topic(rows.topic_key(name))
+    topic = txn.topic(rows.topic_key(name))
     if topic is None or not topic.is_queue:
         return False
-    groups = {key: group for key in draft.keys(rows.group_key(topic.id)) if (group := draft.group(key))}
-    ends = removal(draft, topic, list(groups.values()), draft.now_ms, is_urgent=is_urgent).ends
-    step = _TrimStep(draft, topic, groups)
+    groups = {key: group for key in txn.keys(rows.group_key(topic.id)) if (group := txn.group(key))}
+    ends = removal(txn, topic, list(groups.values()), txn.now_ms, is_urgent=is_urgent).ends
+    step = _TrimStep(txn, topic, groups)
     for span, end in zip(rows.spans(topic), ends, strict=True):
         if span.first < end:
             step.trim(span._replace(end=end))
@@ -121,8 +121,8 @@ def trim_queue(draft: PendingTxn, name: str, is_urgent: bool) -> bool:
 class _TrimStep:
     """One request's part of the removal from a queue. `groups` has all its groups, by their keys."""
 
-    def __init__(self, draft: PendingTxn, topic: TopicState, groups: dict[bytes, ConsumerGroup]) -> None:
-        self._draft = draft
+    def __init__(self, txn: PendingTxn, topic: TopicState, groups: dict[bytes, ConsumerGroup]) -> None:
+        self._txn = txn
         self._topic = topic
         self._groups = groups
         self._removed_count = 0
@@ -131,7 +131,7 @@ class _TrimStep:
 
     def is_over(self) -> bool:
         has_removed_enough = self._removed_count >= _STEP_ROWS_MAX or self._removed_bytes >= _STEP_BYTES_MAX
-        return has_removed_enough or self._copied_bytes > _COPIED_BYTES_MAX or not self._draft.has_room()
+        return has_removed_enough or self._copied_bytes > _COPIED_BYTES_MAX or not self._txn.has_room()
 
     def trim(self, span: rows.MessageSpan) -> None:
         partition = self._topic.partitions[span.partition]
@@ -141,9 +141,9 @@ class _TrimStep:
             partition.first = message.offset + 1
             partition.size -= message.size
             if message.upload:
-                self._draft.reference_upload(message.upload, -1)
+                self._txn.reference_upload(message.upload, -1)
         if partition.first > span.first:
-            self._draft.drop(rows.segment_key(*span[:3]), rows.segment_key(*span[:2], partition.first))
+            self._txn.drop(rows.segment_key(*span[:3]), rows.segment_key(*span[:2], partition.first))
 
     def _removable(self, span: rows.MessageSpan) -> Iterator[StoredMessage]:
         """Yields each message of `span` once every group that has not finished it has a copy."""
@@ -157,7 +157,7 @@ class _TrimStep:
             )
         )
         needed = next(unfinished, None)
-        for message in rows.messages(self._draft.state, span):
+        for message in rows.messages(self._txn.state, span):
             while needed is not None and needed[0] == message.offset:
                 if self.is_over():
                     return  # the next step finds the copies that this one has made
@@ -168,39 +168,39 @@ class _TrimStep:
                 return
 
     def _jobs(self, group: ConsumerGroup) -> JobRows:
-        return JobRows(self._draft, self._topic.id, group)
+        return JobRows(self._txn, self._topic.id, group)
 
     def _copy(self, group_key: bytes, message: StoredMessage) -> None:
         group = self._groups[group_key]
         key = self._jobs(group).key(rows.COPY, (message.partition, message.offset))
-        if self._draft.get(key) is not None:
+        if self._txn.get(key) is not None:
             return
-        self._draft.set(key, pack_copy(message))
+        self._txn.set(key, pack_copy(message))
         if message.upload:
-            self._draft.reference_upload(message.upload, 1)
+            self._txn.reference_upload(message.upload, 1)
         group.copies += 1
         group.copied_bytes += message.size
-        self._draft.set(group_key, group)  # so that `has_room` counts this row
+        self._txn.set(group_key, group)  # so that `has_room` counts this row
         self._copied_bytes += weight(message)
 
 
-def discard_jobs(draft: PendingTxn, marker: bytes) -> bool:
+def discard_jobs(txn: PendingTxn, marker: bytes) -> bool:
     """Removes some job rows of the deleted group or topic that a DISCARDED row names.
 
     Returns whether more may remain.
     """
     owner = marker.removeprefix(rows.DISCARDED)
-    for key, value in draft.scan(rows.COPY + owner, prefix_end(rows.COPY + owner)):
-        if not draft.has_room():
+    for key, value in txn.scan(rows.COPY + owner, prefix_end(rows.COPY + owner)):
+        if not txn.has_room():
             return True
-        draft.set(key, None)
+        txn.set(key, None)
         if upload := unpack_copy(value).upload:
-            draft.reference_upload(upload, -1)
+            txn.reference_upload(upload, -1)
     for kind in rows.SMALL_JOB_ROWS:
-        keys = [key for key, _ in islice(rows.under(draft.state, kind + owner), _STEP_ROWS_MAX)]
+        keys = [key for key, _ in islice(rows.under(txn.state, kind + owner), _STEP_ROWS_MAX)]
         if keys:
-            draft.drop(keys[0], keys[-1] + b"\0")
+            txn.drop(keys[0], keys[-1] + b"\0")
         if len(keys) == _STEP_ROWS_MAX:
             return True
-    draft.set(marker, None)
+    txn.set(marker, None)
     return False

@@ -43,17 +43,17 @@ def trim_due_ms(state: RowReader, topic: TopicState) -> int:
     return due_ms
 
 
-def trim(draft: PendingTxn, key: bytes) -> bool:
+def trim(txn: PendingTxn, key: bytes) -> bool:
     """Removes the expired messages of the topic in the row `key`. Returns whether more may be due."""
-    topic = draft.topic(key)
+    topic = txn.topic(key)
     deleted = key.startswith(rows.DELETED)
     if topic is None:
         return False
     count = size = 0
     for partition, span in zip(topic.partitions, rows.spans(topic), strict=True):
-        messages = _surviving(draft.state, span) if deleted else rows.messages(draft.state, span)
+        messages = _surviving(txn.state, span) if deleted else rows.messages(txn.state, span)
         for message in messages:
-            is_kept = not deleted and _expiry_ms(topic.settings, partition, message) > draft.now_ms
+            is_kept = not deleted and _expiry_ms(topic.settings, partition, message) > txn.now_ms
             if is_kept or count >= _REMOVED_MAX or size >= _REMOVED_BYTES_MAX:
                 break
             count += 1
@@ -61,14 +61,14 @@ def trim(draft: PendingTxn, key: bytes) -> bool:
             partition.first = message.offset + 1
             partition.size -= message.size
             if message.upload:
-                draft.reference_upload(message.upload, -1)
+                txn.reference_upload(message.upload, -1)
         else:
             if deleted:
                 partition.first = partition.end  # also past lost rows
         if partition.first > span.first:
-            draft.drop(rows.segment_key(*span[:3]), rows.segment_key(*span[:2], partition.first))
+            txn.drop(rows.segment_key(*span[:3]), rows.segment_key(*span[:2], partition.first))
     if deleted and all(partition.first == partition.end for partition in topic.partitions):
-        draft.set(key, None)
+        txn.set(key, None)
     return count >= _REMOVED_MAX or size >= _REMOVED_BYTES_MAX
 
 
@@ -94,25 +94,25 @@ def _producers_end(now_ms: int) -> bytes:
     return rows.PRODUCER + pack_u64(now_ms // rows.DAY_MS)
 
 
-def sweep(draft: PendingTxn) -> bool:
+def sweep(txn: PendingTxn) -> bool:
     """Removes some producers that were inactive for a whole day, and some expired unused uploads.
 
     Returns whether more may be due.
     """
-    old = list(islice(draft.state.scan(rows.PRODUCER, _producers_end(draft.now_ms)), _REMOVED_MAX))
+    old = list(islice(txn.state.scan(rows.PRODUCER, _producers_end(txn.now_ms)), _REMOVED_MAX))
     if old:
-        draft.drop(rows.PRODUCER, old[-1][0] + b"\0")
+        txn.drop(rows.PRODUCER, old[-1][0] + b"\0")
     operations = 0
-    for key, _ in islice(rows.under(draft.state, rows.UNUSED), _REMOVED_MAX):
-        mark = draft.get(key)
+    for key, _ in islice(rows.under(txn.state, rows.UNUSED), _REMOVED_MAX):
+        mark = txn.get(key)
         upload = rows.UPLOAD + key.removeprefix(rows.UNUSED)
-        if mark is not None and rows.unpack(mark)[0] <= draft.now_ms:
-            digests = rows.digests(draft.get(upload) or b"")
+        if mark is not None and rows.unpack(mark)[0] <= txn.now_ms:
+            digests = rows.digests(txn.get(upload) or b"")
             operations += 2 + len(digests)
             if operations > _SWEEP_OPS_MAX:
                 return True
             for digest in digests:
-                draft.chunks[digest] -= 1
-            draft.set(key, None)
-            draft.set(upload, None)
+                txn.chunks[digest] -= 1
+            txn.set(key, None)
+            txn.set(upload, None)
     return len(old) == _REMOVED_MAX

@@ -195,9 +195,9 @@ class Sequencer:
             return False
         self._is_running = True
         with suppress(Exception):  # `_commit` meets the error again, and reports it
-            draft, replies = self._draft([envelope], 1)
-            if not draft.chunks and self._host.start_txn(*draft.transaction(), ended):
-                self.waitlist.remove(draft.served)
+            txn, replies = self._draft([envelope], 1)
+            if not txn.chunks and self._host.start_txn(*txn.transaction(), ended):
+                self.waitlist.remove(txn.served)
                 return True
         self._is_running = False
         return False
@@ -242,13 +242,13 @@ class Sequencer:
         leases_ahead = True
         retry = Retry("another node sequences the requests of topics", _RETRIES_MAX, errors.OutcomeUnknown)
         while True:
-            draft, replies = self._draft(envelopes, limit, no_space, leases_ahead=leases_ahead)
-            self.waitlist.remove(draft.served)  # before the commit, whose outcome may stay unknown
-            compares, operations = draft.transaction()
+            txn, replies = self._draft(envelopes, limit, no_space, leases_ahead=leases_ahead)
+            self.waitlist.remove(txn.served)  # before the commit, whose outcome may stay unknown
+            compares, operations = txn.transaction()
             if no_space and _only_refuses(replies, operations):
                 raise errors.NoSpace(no_space)  # the rest of the log's space is for draining and deleting
             try:
-                result = await self._chunks.txn(compares, operations, draft.chunks)
+                result = await self._chunks.txn(compares, operations, txn.chunks)
             except errors.NoSpace as error:
                 if no_space:
                     raise
@@ -272,7 +272,7 @@ class Sequencer:
     ) -> tuple[PendingTxn, list[BatchReply]]:
         """Evaluates the first `limit` requests of the batches. Returns the transaction and the replies."""
         notes_overdue = self._store.level >= levels.LATE_ACKS or self._store.is_only_member
-        draft = PendingTxn(
+        txn = PendingTxn(
             self._store,
             self.time.now_ms(),
             self._clock.time_ns(),
@@ -285,12 +285,12 @@ class Sequencer:
         )
         replies = []
         for envelope in envelopes:
-            if limit > 0 and draft.has_room():
-                replies.append(_evaluate_batch(draft, envelope, limit))
+            if limit > 0 and txn.has_room():
+                replies.append(_evaluate_batch(txn, envelope, limit))
                 limit -= len(envelope.requests)
         if leases_ahead:
-            self.waitlist.lease(draft)
-        return draft, replies
+            self.waitlist.lease(txn)
+        return txn, replies
 
 
 def _only_refuses(replies: Sequence[BatchReply], operations: Sequence[Operation]) -> bool:
@@ -302,9 +302,9 @@ def _only_refuses(replies: Sequence[BatchReply], operations: Sequence[Operation]
     return all(operation[1].startswith((rows.CLOCK, rows.NODE)) for operation in operations)
 
 
-def _evaluate_batch(draft: PendingTxn, envelope: RequestBatch, limit: int) -> BatchReply:
+def _evaluate_batch(txn: PendingTxn, envelope: RequestBatch, limit: int) -> BatchReply:
     key = rows.NODE + pack_u64(envelope.node)
-    row = draft.get(key)
+    row = txn.get(key)
     serial, last_id, results = rows.unpack(row) if row else (0, b"", ())
     if envelope.serial != serial:
         # A repeated batch gets its stored results. Any other, as after the node's restart, gets only the
@@ -312,17 +312,17 @@ def _evaluate_batch(draft: PendingTxn, envelope: RequestBatch, limit: int) -> Ba
         return BatchReply(serial, results if envelope.id == last_id else ())
     results = []
     for request in envelope.requests[:limit]:
-        results.append(_evaluate(draft, *request))
-        if not draft.has_room():
+        results.append(_evaluate(txn, *request))
+        if not txn.has_room():
             break  # the next transaction has room for a step of the next request
-    draft.set(key, rows.pack(serial + 1, envelope.id, results))
+    txn.set(key, rows.pack(serial + 1, envelope.id, results))
     return BatchReply(serial + 1, results)
 
 
-def _evaluate(draft: PendingTxn, name: str, *arguments: Any) -> tuple[str, Any]:
+def _evaluate(txn: PendingTxn, name: str, *arguments: Any) -> tuple[str, Any]:
     try:
         if name not in requests.BY_NAME:
             raise errors.NotSupported(f"the leader does not support the request {name}: upgrade it")
-        return "", requests.BY_NAME[name](draft, *arguments)
+        return "", requests.BY_NAME[name](txn, *arguments)
     except errors.AspenError as error:
         return type(error).__name__, str(error)

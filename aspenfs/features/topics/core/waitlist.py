@@ -61,17 +61,17 @@ class Waitlist:
                 listed[key] = entry
         self._listed = listed
 
-    def lease(self, draft: PendingTxn) -> None:
-        """Delivers to the consumers of the topics that `draft` publishes to, the longest waiting first."""
+    def lease(self, txn: PendingTxn) -> None:
+        """Delivers to the consumers of the topics that `txn` publishes to, the longest waiting first."""
         now_ns = self._clock.monotonic_ns()
         attempts = 0
         drained = set()  # the groups that have nothing more to deliver
         for waiter, _, until_ns in self._listed.values():
             group = waiter.topic, waiter.group
-            is_waiting = until_ns > now_ns and waiter.id not in draft.served
-            if is_waiting and waiter.topic in draft.published and group not in drained:
+            is_waiting = until_ns > now_ns and waiter.id not in txn.served
+            if is_waiting and waiter.topic in txn.published and group not in drained:
                 with suppress(errors.NotFound, errors.Corrupt):  # the consumer gets the same error itself
-                    if not requests.lease_ahead(draft, *group, waiter.limit, waiter.id):
+                    if not requests.lease_ahead(txn, *group, waiter.limit, waiter.id):
                         drained.add(group)
                 attempts += 1
                 if attempts == _LEASES_MAX:
