@@ -10,6 +10,7 @@ from tests.support.mount.mounting import BIN
 from tests.support.mount.visitors import Visitor
 
 MARKUP = "\"'><i id=leak onclick=x>&amp;"
+PASSWORD = "a long password"
 
 
 class Person(Visitor):
@@ -49,6 +50,12 @@ class Team:
 
     def read(self, path, /, **data):
         return self.call("secrets.request", operation="read", path=path, data=data)["data"]
+
+    def log_in(self, name):
+        """Gives an existing user a password, and signs them in with it."""
+        self.write(f"auth/userpass/users/{name}", password=PASSWORD)
+        token = self.write(f"auth/userpass/login/{name}", password=PASSWORD)["auth"]["client_token"]
+        return Person(self.url, name, token)
 
     def person(self, rights, name=""):
         """`rights` has the capabilities by path, separated by spaces."""

@@ -25,7 +25,7 @@ name. Its time is later than `former-latest`, whatever the clock shows. These ro
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from aspenfs.access.core.identity.index import IdentityIndex, segment
@@ -76,15 +76,17 @@ class FormerNames:
         until = next((end_ns for end_ns in self.index.below("former", name) if int(end_ns) > since_ns), "")
         return FormerOwner(self.index.one("former", name, until), int(until)) if until else None
 
-    def had_other_owner(self, name: str, id_: str) -> bool:
-        """Whether somebody has given `name` up who is not `id_`, and was not merged into it."""
+    def former_owners(self, name: str) -> Iterator[str]:
+        """Yields the id of each owner that has given `name` up, or of the one into which it was merged."""
         for given_up in (name, USED + name):
             former = FormerOwner("", 0)
             while later := self.owner(given_up, former.until_ns):
                 former = later
-                if (self.index.one("merged", former.id) or former.id) != id_:
-                    return True
-        return False
+                yield self.index.one("merged", former.id) or former.id
+
+    def had_other_owner(self, name: str, id_: str) -> bool:
+        """Whether somebody has given `name` up who is not `id_`, and was not merged into it."""
+        return any(owner != id_ for owner in self.former_owners(name))
 
     def follow(self, name: str, since_ns: int) -> str:
         """Returns what a name that was stored at `since_ns` has become.

@@ -491,8 +491,11 @@ class ScopedAcl(Acl):
     def patterns(self) -> set[str]:
         return super().patterns().union(*(bound.patterns() for bound in self._bounds))
 
+    def is_in_scope(self, operation: SecretsOperation, path: str) -> bool:
+        return super().allows(operation, path)
+
     def explain(self, operation: SecretsOperation, path: str) -> str:
-        if not super().allows(operation, path):
+        if not self.is_in_scope(operation, path):
             return f"the token's scope lacks {operation.value} on {path}"
         # That is the first bound that refuses, if any does.
         strictest = min(self._bounds, key=lambda bound: bound.allows(operation, path))

@@ -38,6 +38,7 @@ class Principal(NamedTuple):
     subject: Subject = UNRESTRICTED
     ids: frozenset[str] = frozenset()  # of its entity and its groups
     former_names: FormerNames | None = None
+    is_guest: bool = False
 
     def is_called(self, name: str) -> bool:
         """Whether an entry of a list of people denotes the user."""

@@ -20,8 +20,9 @@ from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.policy import ROLES, RULE_EDITS, change_settings
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.validation import check_line
+from aspenfs.features.forge.service.guest_shares import GuestShares
 from aspenfs.features.forge.service.requester import Requester, SelfServiceMethod, audited_methods
-from aspenfs.features.forge.service.rpc import describe_change, describe_repository
+from aspenfs.features.forge.service.rpc import describe_change, describe_for_admin, describe_repository
 
 _SETTINGS: Final = " ".join((*ROLES, "rules description branch fsck keep_unreachable_s object_format"))
 
@@ -47,7 +48,7 @@ def _check_stays_admin(requester: Requester, repository: Repository, wanted: JSO
 async def _described(requester: Requester, repository: Repository) -> Mapping[str, Any]:
     store = requester.service.forge.store
     await store.committed(store.revision)
-    return describe_repository(requester.service, repository)
+    return await describe_for_admin(requester.service, repository)
 
 
 async def _create(requester: Requester, given: JSON) -> Mapping[str, Any]:
@@ -71,7 +72,10 @@ async def _list(requester: Requester, given: JSON) -> list[Mapping[str, Any]]:
 
 
 async def _show(requester: Requester, given: JSON) -> Mapping[str, Any]:
-    return describe_repository(requester.service, requester.find(_name(given)))
+    repository = requester.find(_name(given))
+    if repository.settings.may_administer(requester.who):
+        return await describe_for_admin(requester.service, repository)
+    return describe_repository(requester.service, repository)
 
 
 async def _set(requester: Requester, given: JSON) -> Mapping[str, Any]:
@@ -102,24 +106,27 @@ async def add_to_role(requester: Requester, name: str, role: str, person: str) -
 async def _policy(requester: Requester, given: JSON) -> Mapping[str, Any]:
     name = _name(given)
     repository = requester.find(_name(given))
+    shares = {}
     if "text" in given:
         await _permit(requester, SecretsOperation.UPDATE, name)
         text = fields.text(given, "text")
         expected = fields.text(given, "expected", "") or None
         _check_stays_admin(requester, repository, policy_file.parse(text))
         await requester.service.forge.set_policy(name, requester.who, text, expected)
-    return policy_file.described(repository.settings)
+        shares = await GuestShares(requester.service.secrets).described(repository.settings)
+    return policy_file.described(repository.settings) | shares
 
 
-async def _rename(requester: Requester, given: JSON) -> None:
+async def _rename(requester: Requester, given: JSON) -> Mapping[str, Any]:
     name = _name(given)
     new_name = _name(given, "new_name")
     forge = requester.service.forge
-    requester.find(name)  # raises NotFound unless the caller may read it
+    repository = requester.find(name)
     await _permit(requester, SecretsOperation.DELETE, name)
     await _permit(requester, SecretsOperation.CREATE, new_name)
     await forge.rename(name, new_name, requester.who)
     await forge.store.committed(forge.store.revision)
+    return await GuestShares(requester.service.secrets).described(repository.settings)
 
 
 async def _delete(requester: Requester, given: JSON) -> None:

@@ -2,7 +2,7 @@
 
 A request needs two permissions. The token's policies must allow `read` or `update` on `forge/<repo>`, and the
 repository's readers, writers and rules must allow the token's holder. So a token policy can only narrow
-access.
+access. A guest with a role needs only `read` to do what any reader may (`identity/guests.py`).
 
 The holder's name is that of the token's entity, which its creator cannot choose: it is inherited, or given by
 a login or a role. Display name and metadata are free text, and are ignored.
@@ -17,11 +17,12 @@ from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
 from aspenfs.access.core.decision import decide
+from aspenfs.access.core.identity import guests
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS, makes_administrators
-from aspenfs.access.core.identity.guests import is_guest
 from aspenfs.access.core.identity.people import People
 from aspenfs.access.core.logins import challenge
 from aspenfs.access.core.logins.userpass import PasswordUsers
+from aspenfs.access.core.policies.policy import ScopedAcl
 from aspenfs.access.core.request import CallerIdentity, Person, SecretsOperation
 from aspenfs.access.core.router import Authorizer, CallerCredentials
 from aspenfs.access.service import rechecks
@@ -91,8 +92,16 @@ class Visitor:
         return repository.settings.decide(self.who, SecretsOperation.READ).is_allowed
 
     def may_author(self, repository: Repository) -> bool:
-        """Returns whether the client has a name and may update the repository, as `author` requires."""
-        return self.is_named and self.allows(SecretsOperation.UPDATE, _path(repository))
+        """Returns whether the client has the name and the policies that `author` requires."""
+        may_update = self.allows(SecretsOperation.UPDATE, _path(repository))
+        return self.is_named and (may_update or self._may_comment_as_guest(repository))
+
+    def _may_comment_as_guest(self, repository: Repository) -> bool:
+        """Whether a repository is shared with this guest, and their token is not one for reading alone."""
+        acl = self.who.subject.acl
+        if isinstance(acl, ScopedAcl) and not acl.is_in_scope(SecretsOperation.UPDATE, _path(repository)):
+            return False
+        return self.who.is_guest and repository.settings.may_read_by_role(self.who)
 
     def may_manage(
         self, repository: Repository, operation: SecretsOperation = SecretsOperation.UPDATE
@@ -176,7 +185,7 @@ class Visitor:
 
         Otherwise one person could open a patch with one token and approve it with another.
         """
-        who = self.changer(repository)
+        who = self.who if self._may_comment_as_guest(repository) else self.changer(repository)
         if not self.is_named:
             raise errors.NotPermitted(
                 "this token has no owner, so it cannot write issues, patches or reviews: "
@@ -339,14 +348,24 @@ async def admitted(service: ForgeService, authorizer: Authorizer, accessor: str)
         if makes_administrators(rules):
             groups.append(ADMINISTRATOR)
     names = holder.names.union(["*"], groups)
+    is_guest = bool(guests.own_policy(person, service.forge.former_names))
     who = holder._replace(
         uid=NO_UID,
-        names=names - {"*"} if is_guest(person) else names,
+        names=names - {"*"} if is_guest else names,
+        is_guest=is_guest,
         host=host,
         token=accessor,
         former_names=service.people.former_names,
     )
     return Visitor(service, who._replace(subject=authorizer.subject), authorizer)
+
+
+async def may_read_repository(service: ForgeService, authorizer: Authorizer, name: str) -> bool:
+    """Implements `AccessCore.may_read_repository`."""
+    reader = await admitted(service, authorizer, "")
+    with suppress(errors.NotFound, errors.Stale):  # deleted or renamed meanwhile
+        return reader.may_read(service.forge.find(name))
+    return False
 
 
 async def _holder(service: ForgeService, identity: CallerIdentity) -> Principal:

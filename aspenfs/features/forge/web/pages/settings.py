@@ -19,6 +19,7 @@ from aspenfs.features.forge.core.policy import (
     change_settings,
     ref_pattern,
 )
+from aspenfs.features.forge.service.guest_shares import GuestShares
 from aspenfs.features.forge.service.management import METHODS
 from aspenfs.features.forge.service.requester import Requester, advice_for
 from aspenfs.features.forge.web.authentication import Visitor
@@ -42,7 +43,12 @@ async def new_repository(visit: Visit, visitor: Visitor) -> WebPage | Response:
         created = await METHODS["forge.create"](requester, params)
     except REFUSALS as error:
         return page.refused(error)
-    return redirect(f"/forge/{quote(created['name'])}")
+    return redirect(_address_after(created, created["name"]))
+
+
+def _address_after(answer: Mapping[str, Any], name: str) -> str:
+    """Returns the page of a new or renamed repository, or its settings if those have a warning."""
+    return f"/forge/{quote(name)}{'/-/settings#access' if 'missing_shares' in answer else ''}"
 
 
 async def answer(repository_visit: RepositoryVisit) -> WebPage | Response:
@@ -56,11 +62,11 @@ async def answer(repository_visit: RepositoryVisit) -> WebPage | Response:
         except REFUSALS as error:
             if isinstance(error, errors.Stale):
                 repository_visit.visit.form.clear()  # so that the page shows the policy as it is now
-            return _page(repository_visit).refused(error)
-    return _page(repository_visit)
+            return (await _page(repository_visit)).refused(error)
+    return await _page(repository_visit)
 
 
-def _page(repository_visit: RepositoryVisit, removed: RefRule | None = None) -> WebPage:
+async def _page(repository_visit: RepositoryVisit, removed: RefRule | None = None) -> WebPage:
     """Returns the settings. A rule that was just `removed` fills the form for a new one, as the way back."""
     settings = repository_visit.repository.settings
     visitor = repository_visit.visitor
@@ -73,6 +79,7 @@ def _page(repository_visit: RepositoryVisit, removed: RefRule | None = None) -> 
         "settings.html",
         "settings",
         roles={role: getattr(settings, role) for role in ROLES},
+        missing_shares=await GuestShares(visitor.service.secrets).missing(settings),
         meanings=policy_file.MEANINGS,
         rules=[asdict(rule) for rule in settings.rules],
         removed=removed and asdict(removed),
@@ -107,12 +114,12 @@ async def _perform(
             await METHODS["forge.policy"](requester, params)
             removed = [rule for rule in settings.rules if rule not in wanted.rules]
             if action == "remove-rule" and removed:
-                return _page(repository_visit, removed[0])
+                return await _page(repository_visit, removed[0])
             return f"{repository_visit.base}/settings#{'access' if action == 'access' else 'rules'}"
         case "rename":
             new_name = check_repository(form.get("new_name", "").strip())
-            await METHODS["forge.rename"](requester, params | {"new_name": new_name})
-            return f"/forge/{quote(new_name)}"
+            renamed = await METHODS["forge.rename"](requester, params | {"new_name": new_name})
+            return _address_after(renamed, new_name)
         case "delete":
             if form.get("confirmation", "").strip() != settings.name:
                 raise errors.InvalidArgument(f"to delete the repository, type its name: {settings.name}")
