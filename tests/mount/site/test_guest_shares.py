@@ -12,6 +12,7 @@ from aspenfs.cli import git_shell
 from tests.mount.site.team import Person
 from tests.support.forge.gits import git, new_key, run
 from tests.support.forge.sequences import SSH, SSH_ACCOUNT
+from tests.support.waiting import wait_for
 
 SMALL_LOG = True
 READER = {"fetch by HTTPS", "fetch by SSH", "LFS download", "page", "issue by page", "issue by API"}
@@ -183,3 +184,20 @@ def test_a_policy_that_was_edited_or_deleted_stays_so_and_each_command_says_what
     assert is_offered(guest, f"{name}2", "receive-pack")
     assert (own_rule in policy_of(team, name)) == (cause == "was edited")
     assert "missing_shares" not in team.call("forge.show", name=f"{name}2")
+
+
+def test_only_the_readers_of_a_repository_see_the_details_of_its_failing_mirror(team, tmp_path):
+    reader = add(team, "director")
+    colleague = add(team, "clerk")
+    team.call("forge.create", name="clerk/board/takeover", readers=["director"])
+    team.mount.aspen("forge", "mirror", "clerk/board/takeover", str(tmp_path / "buyer.git"), check=False)
+    assert wait_for(lambda: "mirror_failing" in call(colleague, "cluster/show").text)
+    for person, may_read in ((reader, True), (colleague, False)):
+        for shown in (call(person, "cluster/show").text, person.get("/cluster").text()):
+            assert ("takeover" in shown) == may_read
+            assert ("buyer.git" in shown) == may_read
+    refusal = colleague.post("/forge/-/new", {"name": "clerk/board"}).text()
+    assert "is a folder" in refusal
+    assert "takeover" not in refusal
+    team.mount.aspen("forge", "delete", "clerk/board/takeover", "--yes")
+    assert "mirror failed" in team.mount.new_log()

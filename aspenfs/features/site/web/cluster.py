@@ -46,7 +46,7 @@ class ClusterPage:
         await self._admit(visit)
         caller = await caller_of(self._secrets, visit)
         panels = await fill_panels(self.panels, visit, caller)
-        shown = shown_conditions(self._conditions(), caller)
+        shown = await shown_conditions(self._secrets, self._conditions(), caller)
         return WebPage("cluster.html", {"status": self._status(), "conditions": shown, **panels})
 
 

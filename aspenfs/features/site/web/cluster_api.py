@@ -25,13 +25,22 @@ def route(resources: Resources) -> Route:
     return Route(f"{PREFIX}/cluster/show", TokenApi(core, "POST", partial(_answer, resources, core)))
 
 
-def shown_conditions(conditions: Iterable[Condition], caller: Authorizer | None) -> list[dict[str, object]]:
+async def shown_conditions(
+    core: AccessCore, conditions: Iterable[Condition], caller: Authorizer | None
+) -> list[dict[str, object]]:
     """Returns the fields of each condition, with its details only if the caller may read its subject."""
     shown = []
     for condition in conditions:
-        may_read = condition.subject and caller and caller.may(SecretsOperation.READ, condition.subject)
+        may_read = condition.subject and caller and await _may_read(core, caller, condition.subject)
         shown.append((condition if may_read else condition.public()).fields())
     return shown
+
+
+async def _may_read(core: AccessCore, caller: Authorizer, subject: str) -> bool:
+    top, _, name = subject.partition("/")
+    if top == "forge":  # everybody's policy has forge/*, and leaves the rest to the repository's roles
+        return await core.may_read_repository(caller, name)
+    return caller.may(SecretsOperation.READ, subject)
 
 
 async def _answer(resources: Resources, core: AccessCore, exchange: ApiExchange) -> None:
@@ -44,7 +53,7 @@ async def _answer(resources: Resources, core: AccessCore, exchange: ApiExchange)
     status = resources.status()
     result = {name: status.get(name) for name in _OF_CLUSTER} | {
         "healthy": not status["problems"],
-        "conditions": shown_conditions(resources.conditions(), caller),
+        "conditions": await shown_conditions(core, resources.conditions(), caller),
         "members": [{name: row.get(name) for name in _OF_MEMBER} for row in status["members"]],
     }
     await exchange.write(encode({"items": [], "result": result}) + b"\n")

@@ -35,17 +35,17 @@ class StartPage:
     async def answer(self, visit: Visit) -> WebPage:
         caller = await caller_of(self._secrets, visit)
         values = await fill_panels(self.panels, visit, caller)
-        values["cluster"] = self._cluster(caller) if caller and _is_administrator(caller) else None
+        values["cluster"] = await self._cluster(caller) if caller and _is_administrator(caller) else None
         return WebPage("start.html", values)
 
-    def _cluster(self, caller: Authorizer) -> dict[str, Any]:
+    async def _cluster(self, caller: Authorizer) -> dict[str, Any]:
         """Returns the cluster's health, and which of the first steps are done."""
         status = self._status()
         people = IdentityIndex(self._secrets.store).below(ENTITY, limit=2)
         return {
             "name": status["name"],
             "is_healthy": not status["problems"],
-            "conditions": shown_conditions(self._conditions(), caller),
+            "conditions": await shown_conditions(self._secrets, self._conditions(), caller),
             "members": [member["state"] for member in status["members"]],
             "last_backup_s": status["figures"].get("backup_last_timestamp_seconds"),
             "has_colleague": len(people) > 1,
