@@ -201,3 +201,16 @@ def test_only_the_readers_of_a_repository_see_the_details_of_its_failing_mirror(
     assert "takeover" not in refusal
     team.mount.aspen("forge", "delete", "clerk/board/takeover", "--yes")
     assert "mirror failed" in team.mount.new_log()
+
+
+def test_a_reporting_guest_reports_checks_and_does_not_push(team, tmp_path):
+    guest = invite(team, "tester")
+    team.call("forge.create", name="tested", reporters=["tester"])
+    git(tmp_path, "init", "-q")
+    git(tmp_path, "commit", "-qm", "a", "--allow-empty")
+    git(tmp_path, "push", "-q", str(team.mount.mountpoint / "forge/tested.git"), "HEAD:refs/heads/main")
+    checks = f"/forge/tested.git/checks/{git(tmp_path, 'rev-parse', 'HEAD')}"
+    assert guest.api("POST", checks, {"name": "tests", "state": "success"}).status_code == 201
+    assert not is_offered(guest, "tested", "receive-pack")
+    team.call("forge.set", name="tested", reporters=[])
+    assert "tested" not in policy_of(team, "tester")
