@@ -19,7 +19,7 @@ from aspenfs import errors
 from aspenfs.cluster.members.overview import WAS_REMOVED, name_of
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.daemon.cluster_parts import ClusterParts
-from aspenfs.host import conditions
+from aspenfs.host import conditions, releases
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.state_machine.levels import LOWEST_SERVED
 
@@ -111,10 +111,12 @@ class LevelGate:
         advice = f"start {listed} with this release, or go back to the former release here"
         # A member that has sent a greeting is alive, whatever its release.
         silent = [node for node in awaited if self._cluster.peering.known_level(node) is None]
-        if silent and self._store.consensus.leader:
+        if silent != awaited:  # some still run an older release
+            advice = f"{releases.BOTH_WAYS}; nothing is lost, and this host can go back to its former release"
+        elif self._store.consensus.leader:
             removals = "; ".join(f"aspen member remove {name_of(members, node)}" for node in silent)
             advice += f"; only for a host that is lost for good, run: {removals}"
-        elif silent == awaited:
+        else:
             advice += (
                 "; only if a majority is lost for good, stop this mount, and run: "
                 "aspen recover --force-new-cluster"

@@ -49,7 +49,7 @@ import os
 import socket
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -60,7 +60,7 @@ from aspenfs.daemon.keeper_messages import CHANNEL_VARIABLE, receive, send
 from aspenfs.daemon.readiness import ReadinessReport
 from aspenfs.fuse import slots, tap
 from aspenfs.fuse.session import Keeping
-from aspenfs.host import conditions, linux, ports
+from aspenfs.host import conditions, linux, ports, releases
 from aspenfs.host.display import utc
 from aspenfs.host.paths import StateDirectory
 from aspenfs.vfs.ledger import FORMAT
@@ -97,7 +97,7 @@ class Takeover:
         self._channel = socket.socket(fileno=int(os.environ.pop(CHANNEL_VARIABLE)))
         self._channel.set_inheritable(False)
         self._directory = directory
-        with self._waiting_lock(fcntl.LOCK_SH):
+        with self._waiting_lock():
             send(self._channel, {"is": "loaded", "format": FORMAT})
             message, self._inherited = receive(self._channel)
         if not message:
@@ -107,6 +107,10 @@ class Takeover:
         self.lock = self._inherited.pop("lock", None)
         device = self._inherited.pop("device", None)
         self.is_successor = device is not None
+        if self.is_successor and releases.is_old_keeper(self._keeper_pid):
+            # `aspen restart` refuses this, but after a crash the keeper starts whatever pip has installed.
+            self.report({"error": releases.OLD_MOUNT, "exit": _EXIT_SYSTEM})
+            raise NotBegun
         self.is_keeper_gone = False
         names = [name for name in self._inherited if name.startswith(ports.PREFIX)]
         self.ports = ports.Ports({name: self._inherited.pop(name) for name in names})
@@ -125,20 +129,16 @@ class Takeover:
         self.follows_crash = self.is_successor and not self.facts.get("handed over")
 
     @contextmanager
-    def _waiting_lock(self, kind: int) -> Iterator[bool]:
-        """Tries to lock keeper.pid, and yields whether another process has locked it.
-
-        A successor holds this lock while it waits, to show that it takes the ports. One of release 0.3.0 does
-        not, and could not bind them while the keeper has them.
+    def _waiting_lock(self) -> Iterator[None]:
+        """Locks keeper.pid, if that exists. Without this lock, a daemon of release 0.10.0 would close its
+        ports before the successor has taken them.
         """
         with ExitStack() as stack:
-            is_locked = False
-            try:
-                if self._directory is not None:
-                    fcntl.flock(stack.enter_context(self._directory.keeper_pid.open()), kind | fcntl.LOCK_NB)
-            except OSError as error:
-                is_locked = isinstance(error, BlockingIOError)
-            yield is_locked
+            if self._directory is not None:
+                with suppress(OSError):
+                    file = stack.enter_context(self._directory.keeper_pid.open())
+                    fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            yield
 
     def begin_serving(self) -> None:
         """Records that this daemon is about to answer requests."""
@@ -253,8 +253,7 @@ class Takeover:
                 log.warning("%s", _KEEPER_GONE.cause)
                 return keeper_gone()
             if message["do"] == "hand over":
-                with self._waiting_lock(fcntl.LOCK_EX) as is_taken:
-                    await self.ports.hand_over(is_taken=is_taken)
+                await self.ports.hand_over()
                 hand_over()
 
     # --- status ---

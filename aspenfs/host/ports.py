@@ -1,7 +1,7 @@
 """Keeps the TCP ports of the APIs open while a daemon is replaced, so that clients wait in their queues.
 
 The keeper closes what it was left whenever a daemon reports that it is ready. So each daemon leaves its ports
-right after that report, and they survive its crash too. The keeper of release 0.3.0 can do that.
+right after that report, and they survive its crash too.
 """
 
 import errno
@@ -82,13 +82,8 @@ class Ports:
         for name, descriptor in self._own.items():
             leave(name, descriptor)
 
-    async def hand_over(self, *, is_taken: bool) -> None:
-        """Finishes the requests under way. Unless the successor takes the ports, frees them for it."""
-        if not is_taken:
-            leave, self._leave = self._leave, _forget
-            with socket.socket() as unbound:
-                for name in self._own:
-                    leave(name, unbound.fileno())  # the keeper closes the descriptor that this one replaces
+    async def hand_over(self) -> None:
+        """Finishes the requests under way."""
         with trio.move_on_after(_DRAIN_S):
             async with trio.open_nursery() as nursery:
                 for drain in self.drains:

@@ -44,8 +44,11 @@ def is_old_keeper(pid: int) -> bool:
     release, but since 0.5.0 it has a handler for SIGHUP.
     """
     try:
+        command = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
         status = Path(f"/proc/{pid}/status").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):  # it has ended, which its caller finds out next
+    except OSError:  # it has ended, or /proc hides it
+        return False
+    if b"aspenfs.cli.keeper" not in command:  # /proc shows another PID namespace
         return False
     handled_signals = int(status.partition(b"\nSigCgt:")[2].split()[0], 16)
     return not handled_signals & 1 << (SIGHUP - 1)

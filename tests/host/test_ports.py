@@ -2,10 +2,8 @@
 
 import os
 import socket
-from functools import partial
 
 import pytest
-import trio
 
 from aspenfs.host.ports import Ports
 from tests.support.mount.networks import free_port
@@ -34,11 +32,3 @@ def test_a_changed_host_frees_the_port_and_can_be_changed_back(left):
         with (ports := successor()).bind([(socket.AF_INET, (host, address[1]))])[0]:
             ports.keep(lambda *_: None)
             socket.create_connection(address).close()
-
-
-def test_a_successor_that_takes_no_ports_can_bind_them(left):
-    address, first, _ = left
-    trio.run(partial(first.hand_over, is_taken=True))
-    socket.create_connection(address).close()
-    trio.run(partial(first.hand_over, is_taken=False))
-    socket.create_server(address).close()

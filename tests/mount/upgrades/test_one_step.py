@@ -2,6 +2,8 @@
 
 import os
 import signal
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 
@@ -19,6 +21,13 @@ from tests.support.sizes import long_only
 from tests.support.waiting import DEADLINE_S, wait_for
 
 SMALL_LOG = True
+WRITER = """
+import sys
+with open(sys.argv[1], "wb", buffering=0) as file:
+    for line in sys.stdin.buffer:
+        file.write(line)
+        print("written", flush=True)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -103,7 +112,7 @@ def test_an_unmounted_host_can_go_back_or_take_all_along_and_a_client_keeps_its_
         ExitStack() as stack,
     ):
         first, second, third = cluster
-        stack.callback(lambda: [node.kill() for node in cluster])  # so that no start waits after a failure
+        stack.callback(lambda: [node.kill() for node in cluster])  # no start may wait after a failure
 
         def conditions(node):
             with_pid = read_pid(node.state / "daemon.pid")
@@ -117,25 +126,34 @@ def test_an_unmounted_host_can_go_back_or_take_all_along_and_a_client_keeps_its_
         refused_start = pool.submit(third.start_refused)
         assert wait_for(lambda: (third.state / "ctl.sock").exists(), DEADLINE_S)
         assert wait_for(lambda: all(BOTH_WAYS in advice(node) for node in cluster), DEADLINE_S)
-        (problem,) = (one for one in conditions(third) if one["severity"] == "problem")
-        assert problem["name"] == "upgrade_unfinished"
-        assert "n1, n2" in problem["cause"]
+        assert wait_for(lambda: "waits for n1, n2" in str(conditions(third)), DEADLINE_S)
+        problems = {one["name"] for one in conditions(third) if one["severity"] == "problem"}
+        assert problems == {"upgrade_unfinished"}
         for node in cluster:
-            assert "member remove" not in advice(node)
-            assert "recover" not in advice(node)
+            said = node.aspen("status", check=False).decode()
+            assert "member remove" not in said
+            assert "recover" not in said
         first.sh("echo meanwhile > files/meanwhile")
         os.kill(read_pid(third.state / "daemon.pid"), signal.SIGTERM)
         refused_start.result()
         older.used_by(third)
         assert third.start().sh("cat files/meanwhile") == "meanwhile\n"
 
-        unsent = stack.enter_context(open(client.mountpoint / "files/unsent", "wb", 0))
-        unsent.write(b"before ")
-        os.fsync(unsent.fileno())
+        # A process of its own has the file, since each child of this one would wait to close its copy.
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
+        writer = subprocess.Popen([sys.executable, "-c", WRITER, client.mountpoint / "files/unsent"], **pipes)
+        stack.enter_context(writer)
+        stack.callback(client.kill)
+
+        def write(word):
+            print(word, file=writer.stdin)
+            assert writer.stdout.readline() == "written\n"
+
+        write("before")
         for node in cluster:
             node.stop()
             releases.upgrade(node)
-        written = pool.submit(unsent.write, b"during ")
+        written = pool.submit(write, "during")
         for started in [pool.submit(node.start) for node in cluster]:
             started.result()
         open_secrets(cluster)
@@ -143,13 +161,14 @@ def test_an_unmounted_host_can_go_back_or_take_all_along_and_a_client_keeps_its_
         assert wait_for(lambda: "install 0.10.0 on it" in str(conditions(client)), DEADLINE_S)
         with pytest.raises(OSError, match="not supported"):
             (client.mountpoint / "files/further").write_text("")
-        unsent.write(b"refused ")
+        write("refused")
         previous.used_by(client)
         client.restart()
-        unsent.write(b"after")
-        unsent.close()
+        write("after")
+        writer.stdin.close()
+        assert writer.wait(DEADLINE_S) == 0
         client.sh("echo > files/further")
-        assert second.sh("cat files/unsent") == "before during refused after"
+        assert second.sh("cat files/unsent").split() == ["before", "during", "refused", "after"]
         assert_upgraded(cluster)
 
         client.stop()
