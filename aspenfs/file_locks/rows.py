@@ -188,7 +188,7 @@ def files_with_tag(volume: LockHost, tag: int) -> set[int]:
 
 # --- hosts whose locks are not in rows: `f/k` node ---
 
-BY_KERNEL: Final = b""  # its kernel keeps them, and nobody else will ever know them
+BY_KERNEL: Final = b""  # its kernel keeps them; an earlier release stores this for a mount of 0.4.0
 
 
 def in_memory(session: int) -> bytes:

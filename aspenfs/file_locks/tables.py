@@ -136,15 +136,11 @@ class LockTables:
                 if (is_over or request.awaits_delegations) and request.done is not None:
                     request.done.set()
 
-    async def begin(self, *, by_kernel: bool) -> None:
-        """Records for present and future members where this node keeps its locks. Call it before the mount.
-        `by_kernel` means that the kernel handles them itself.
-        """
-        if by_kernel:
-            await self.declare(lock_rows.BY_KERNEL)
-        elif self.kept is not None:  # the previous daemon has declared it already
+    async def begin(self) -> None:
+        """Records for the other members where this node keeps its locks. Call it before the mount."""
+        if self.kept is not None:  # the previous daemon has declared it already
             return
-        elif self.store.alone and self.session.created and "kept" not in self.facts:
+        if self.store.alone and self.session.created and "kept" not in self.facts:
             await self.declare(lock_rows.in_memory(self.session.created))
             self.kept, self.all_kept, self.in_rows = {}, True, set(lock_rows.files(self.volume))
         else:

@@ -5,7 +5,7 @@ It is a log in memory that outlives the daemon (docs/dev/design/takeover.md). It
 counts, and named *tables*: dictionaries that log each change, and that a successor finds as they were left.
 Record a change before the reply that depends on it. Never record a secret. `records.py` has the schema.
 
-The memory has six words, the tables of `kernel/answers.py`, and then two halves. One half has the log, a
+The memory has four words, the tables of `kernel/answers.py`, and then two halves. One half has the log, a
 sequence of msgpack arrays. When the log has grown, its content is written to the other half, and a single
 store to the word END switches over. A large ledger is written in steps, a little with each new record.
 """
@@ -31,13 +31,11 @@ _COPIED_PER_BYTE: Final = 8  # a compaction copies this many bytes for each that
 _PIECE_ITEMS: Final = 256
 _WARM_BYTES: Final = 1 << 20  # this much of each half stays in memory, which saves page faults
 
-# These are the six words at the start of the memory. `fuse/tap.c` writes all but the first.
+# These are the four words at the start of the memory. `fuse/tap.c` writes all but the first.
 _END = 0  # the log ends here
 _REPLIED = 1  # it ended here at the last reply that was sent
 _REPLYING = 2  # it ended here at the reply that is being sent
 _REQUEST = 3  # that reply answers this request
-_READ_HANDLE = 4  # this and the next are for `prepared_read`
-_READ_REQUEST = 5
 # These are the kinds of records. Each comment has the items that follow the kind.
 _LOOKUP = 0  # inode
 _FORGET = 1  # inode, count
@@ -168,11 +166,6 @@ class Ledger:
         elif decode is not None:
             dict.update(table, {key: decode(value) for key, value in table.items()})
         return table
-
-    @property
-    def prepared_read(self) -> tuple[int, int]:
-        """The handle and the request of the last READ that the tap of release 0.4.0 has given a value."""
-        return self._words[_READ_HANDLE], self._words[_READ_REQUEST]
 
     def mark_replied(self) -> None:
         """Makes all records count as after a reply. It is for those whose reply the tap has sent already."""

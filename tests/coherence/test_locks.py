@@ -9,6 +9,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
+from aspenfs.file_locks.rows import BY_KERNEL
 from aspenfs.limits import SESSION_TTL_MS
 from aspenfs.state_machine.levels import SHARED_LOCKS
 from tests.support.coherence.hosts import POLL_S, Host, Hosts, run, together, with_hosts
@@ -289,7 +290,7 @@ def test_locks_of_a_host_that_was_alone_are_there_before_others_get_any() -> Non
 def test_where_a_kernel_keeps_locks_for_itself_others_get_none() -> None:
     async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
         ino = (await a.mounted.create(b"f", b"")).ino
-        await a.tree.locks.begin(by_kernel=True)
+        await a.tree.locks.tables.declare(BY_KERNEL)
         with pytest.raises(errors.NoLocks):
             await tries(b, ino, lock())
         await a.tree.locks.end()

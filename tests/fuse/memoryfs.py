@@ -1,9 +1,9 @@
 """The real operations over a file system in memory: a daemon to test what is between them and the kernel.
 
-    memoryfs.py MOUNTPOINT [--asked] [--stock]
+    memoryfs.py MOUNTPOINT [--stock]
 
 Says `ready PID` once it is mounted; `requests` on standard input tells how often directories were opened and
-read. `--asked`: the kernel is to open directories; `--stock`: pyfuse3 without the event-loop hook.
+read. `--stock`: pyfuse3 without the event-loop hook.
 """
 
 import aspenfs.fuse  # noqa: F401 – loads the tap, which must come before pyfuse3
@@ -58,7 +58,6 @@ async def _main(options: argparse.Namespace) -> None:
         ),
         AttributeOverrides(),
     )
-    operations.fs.coherence.has_network = options.asked
     pyfuse3.init(operations, options.mountpoint, set(pyfuse3.default_options) | {"fsname=memoryfs"})
     try:
         async with trio.open_nursery() as nursery:
@@ -73,7 +72,6 @@ async def _main(options: argparse.Namespace) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("mountpoint")
-    parser.add_argument("--asked", action="store_true")
     parser.add_argument("--stock", action="store_true")
     options = parser.parse_args()
     if not options.stock and not loop.install(spin_us=0):

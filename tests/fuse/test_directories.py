@@ -1,4 +1,4 @@
-"""Directories with and without OPENDIR: the kernel is given the same, and asks as it was told."""
+"""The kernel opens each directory, and keeps its listing while that is unchanged."""
 
 from pathlib import Path
 
@@ -6,7 +6,6 @@ import pytest
 
 from aspenfs.fuse.operations import ENTRIES_A_STEP
 from tests.support.fuse.toydaemon import ToyDaemon
-from tests.support.sizes import cases
 
 pytestmark = pytest.mark.mount
 
@@ -39,14 +38,11 @@ for _ in range(5): assert os.listdir(d + "/sub") == []
 """
 
 
-@pytest.mark.parametrize("options", cases((), ("--asked", "--stock"), long=[("--asked",), ("--stock",)]))
-def test_directories_are_the_same_however_they_are_opened(tmp_path: Path, options: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("options", [(), ("--stock",)])
+def test_directories_are_the_same_with_either_loop(tmp_path: Path, options: tuple[str, ...]) -> None:
     with MemoryDaemon(tmp_path / "mount", *options) as daemon:
         daemon.run_in_mount(USE)
         counts = daemon.ask("requests")
     requests_per_listing = 700 // ENTRIES_A_STEP + 2
     assert counts["read"] < 5 * requests_per_listing, "most listings came from the kernel's own pages"
-    if "--asked" in options:
-        assert counts["opened"] > 20
-    else:
-        assert counts["opened"] == 1, "it was told never to ask again"
+    assert counts["opened"] > 20

@@ -178,13 +178,7 @@ class Guests:
         That guest then gets the inode's own attributes, since fstat(2) of an inherited descriptor must work.
         That is no refusal, so nothing is audited while the file is open.
         """
-        guest_attr = await users.for_guest(attr, caller, is_audited=inode not in self._inodes.open_counts)
-        if guest_attr is None:
-            return None
-        if stat.S_ISDIR(guest_attr.mode) and self._inodes.coherence.opendir_omitted:
-            # Without OPENDIR, the kernel would give the guest the owner's listing.
-            return guest_attr._replace(mode=guest_attr.mode & ~0o444)
-        return guest_attr
+        return await users.for_guest(attr, caller, is_audited=inode not in self._inodes.open_counts)
 
     def _note(self, inode: int, attr: Attr, caller: Caller, guest_attr: Attr | None) -> _User | None:
         """Records a guest's request, and returns that user unless the kernel admits it anyway. With other

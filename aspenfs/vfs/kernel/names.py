@@ -194,7 +194,7 @@ class KernelNames:
         self._enter(self.given(name, 0), ABSENT, LONG_TICKS if coherence.alone else SHORT_TICKS)
         if is_new:
             self._absent_count += 1
-        if coherence.alone and coherence.has_network:
+        if coherence.alone:
             self._long_absent[name] = None
 
     def dropped(self, name: Name) -> None:
@@ -327,8 +327,7 @@ class KernelNames:
             coherence.kernel.invalidate_entry(*name)
             if coherence.has_long_timeouts:
                 self._invalidating[name] = self._batch
-        has_listing = coherence.may_cache_listings() or coherence.opendir_omitted
-        coherence.inode_changed(name[0], has_listing, keeps_size=True)
+        coherence.inode_changed(name[0], coherence.may_cache_listings(), keeps_size=True)
 
     def invalidate_former(self, name: Name, inode: int) -> bool:
         """Invalidates the name of a directory under another parent. Returns whether it had one.
@@ -358,8 +357,8 @@ class KernelNames:
     def invalidate_inherited(self) -> None:
         """Invalidates the names that the previous daemon did not get to, and adopts its absent ones."""
         coherence = self._coherence
-        if not (coherence.alone and coherence.has_network):  # the ledger lacks them
-            self._any_absent_until = self._ageing.now + (LONG_TICKS if coherence.alone else SHORT_TICKS)
+        if not coherence.alone:  # the ledger lacks them
+            self._any_absent_until = self._ageing.now + SHORT_TICKS
         for name in list(self._long_absent):
             self.absent(name)
         self._batch = max(self._invalidating.values(), default=0)

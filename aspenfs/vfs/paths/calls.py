@@ -351,9 +351,7 @@ class Refusals:
         """
         walks = dict(self.saved_walks)
         self.saved_walks.clear()
-        threads = (self.refusal_ticks if calls is None else calls).keys() - {
-            0
-        }  # 0.4.0 has recorded hidden callers
+        threads = set(self.refusal_ticks if calls is None else calls)
         for thread in self.refusal_ticks.keys() - threads:
             del self.refusal_ticks[thread]
         for thread in threads:

@@ -362,7 +362,6 @@ class PathTracker:
         if follows_crash and not self._coherence.is_uncached:
             self._names.outdate(self.outdated.unknown, 0)
         self.refusals.take_over(None if has_crashed else calls, table.pop("requests", {}))
-        self._inodes.table("paths.left").clear()  # release 0.4.0 has filled this table
         self.permissions.all_permissions_changed()
         saved = {name: _SavedName(*fields) for name, fields in table.pop("names", {}).items()}
         self._restore_names(saved, change_numbers)

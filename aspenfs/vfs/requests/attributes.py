@@ -5,7 +5,6 @@ one. While a program rewrites a key, its fstat(2) must give the size of its draf
 """
 
 import os
-import stat
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -111,9 +110,6 @@ class AttributeRequests:
             # After ESTALE the kernel may repeat the call, and a repetition must not be refused again.
             self._suspect_refusal(tree, caller, fh)
             raise
-        if tree.shows_store and self.forbids_attr_caching(attr.mode):
-            await self.coherence.before_listing(tree, ino)
-            attr = await tree.getattr_by(ino, caller)
         timeouts = UNCACHED if self._changed.is_held(inode) else self.inodes.timeouts(tree, ino)
         if caller and (tree.has_values or inode in self.values.views):
             return await self._reply_for_value(tree, inode, timeouts, attr, caller, fh)
@@ -156,14 +152,6 @@ class AttributeRequests:
         if users and (reply := await self.guests.getattr(users, inode, attr, caller, file)):
             return reply
         return await self.values.for_caller(inode, timeouts, attr, caller.pid, file)
-
-    def forbids_attr_caching(self, mode: int) -> bool:
-        """Whether the attributes of an inode with this mode must not be cached. That applies to directories
-        when a kernel that sends no OPENDIR must not keep listings: it keeps one while the directory's times
-        are unchanged.
-        """
-        coherence = self.coherence
-        return coherence.opendir_omitted and not coherence.may_cache_listings() and stat.S_ISDIR(mode)
 
     async def setattr(
         self, inode: int, wanted: SetAttr, caller: Caller, *, by_path: bool = False, fh: int | None = None

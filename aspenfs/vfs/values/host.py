@@ -22,7 +22,6 @@ class ValueHost(NamedTuple):
     check_store: Callable[[], Awaitable[None]] | None  # it raises NoQuorum or NoSpace; a client has none
     is_paused: Callable[[], bool]  # whether the daemon reads no requests yet, or no more
     device: Callable[[], int | None]  # the mount's minor number
-    sees_locks: bool  # if it is False, the kernel keeps locks to itself
     maps_direct_io: bool  # a file with direct I/O can have a shared mapping
     # It passes a barrier if that needs no waiting.
     try_barrier: Callable[[Collection[int] | None], bool] | None = None
@@ -43,7 +42,6 @@ def host_without_loop(now_ns: int) -> ValueHost:
         check_store=None,
         is_paused=lambda: True,
         device=lambda: None,
-        sees_locks=True,
         maps_direct_io=True,
     )
 

@@ -152,28 +152,7 @@ class KernelView(Generic[H]):
 
     async def wait_for_readers(self, end_ns: int = 0) -> None:
         if self.claim_left_ns(_is_reader):
-            await self.detect_local_lock(stores=False)
             await self.wait_for(_is_reader, end_ns)
-
-    async def detect_local_lock(self, *, stores: bool = True) -> bool:
-        """Returns whether the inode has a local lock, for which the kernel sends no requests.
-
-        If so, it does what those requests would have done. It ends the claims of readers, which may be
-        waiting for the lock. With `stores`, it also stores a draft that the lock's last holder may have left.
-        """
-        if self._host.sees_locks or not self._host.callers.has_kernel_lock(self.inode):
-            return False
-        for handle in list(self.handles):
-            if not handle.writes:
-                handle.end_claim()
-            elif stores and handle.is_key and handle.is_reused:
-                await handle.store_quietly()
-        return True
-
-    @property
-    def may_have_unlocked_draft(self) -> bool:
-        """Whether the release of a local lock may have left a draft; see `detect_local_lock`."""
-        return not self._host.sees_locks and any(handle.is_reused for handle in self.handles)
 
     # --- values ---
 

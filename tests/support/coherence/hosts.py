@@ -379,7 +379,7 @@ class Host:
         await self.volume.format()
         self.tree.orphans.recover()
         await self.tree.orphans.round()
-        await self.tree.locks.begin(by_kernel=False)
+        await self.tree.locks.begin()
         if self.mode:
             await self.store.require_level(DELEGATIONS)
             await self.volume.delegations.round()

@@ -24,7 +24,7 @@ class _LoopClock(SystemClock):
 
 
 def trio_host() -> ValueHost:
-    return ValueHost(_LoopTasks(), _LoopClock(), None, lambda: False, lambda: None, True, True)
+    return ValueHost(_LoopTasks(), _LoopClock(), None, lambda: False, lambda: None, True)
 
 
 def file_system(*arguments: Any, **options: Any) -> FileSystem:

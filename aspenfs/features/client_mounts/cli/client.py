@@ -15,7 +15,7 @@ from aspenfs.console.table import print_table
 from aspenfs.errors import Reason
 
 F = TypeVar("F", bound=Callable[..., Any])
-_NOTES = ("began", "has_locks", "is_capped", "sealed", "owner")
+_NOTES = ("began", "has_locks", "is_capped", "sealed", "owner")  # only 0.10.0 sends has_locks
 LINE_JSON = '"client", "credentials", "command", "accessor", "ttl_s", "addresses"'
 address_option = click.option(
     "--address",
@@ -80,10 +80,6 @@ def print_line(made: Mapping[str, Any], export: str, *, quiet: bool, as_json: bo
         click.echo(f"note: --ttl is capped at {longest}, the max_lease_ttl of auth/token", err=True)
     if made["began"]:
         click.echo(f"note: this node now listens for connections, at {made['addresses'][0]}", err=True)
-    if not made["has_locks"]:
-        click.echo(
-            "note: locks on clients fail with ENOLCK until this node is unmounted and mounted again", err=True
-        )
     if not quiet and all(addresses.parse(address).is_loopback for address in made["addresses"]):
         click.echo(
             "note: the client works only on this host, since the members have only loopback addresses",

@@ -69,7 +69,7 @@ async def _begin_session(resources: Resources, tree: FilesTree) -> None:
     while True:
         try:
             await tree.orphans.round()
-            await tree.locks.begin(by_kernel=not resources.has_network)
+            await tree.locks.begin()
             return await tree.volume.delegations.round()
         except errors.OutcomeUnknown:
             await trio.sleep(BEGIN_AGAIN_S)
@@ -88,14 +88,12 @@ async def run(resources: Resources, tree: FilesTree) -> None:
         expire_trash = partial(run_deletions, resources.clock, tree.trash.expire)
         for work in (expire_trash, tree.quotas.maintain):
             nursery.start_soon(recurring.FILES.repeat, CARE_S, partial(_on_maintenance_node, tree, work))
-        period_s = PUBLISH_S if resources.has_network else ROUND_S
         nursery.start_soon(
-            recurring.FILES.repeat_unbounded, period_s, partial(poll, period_s, tree.gate.update_ledger)
+            recurring.FILES.repeat_unbounded, PUBLISH_S, partial(poll, PUBLISH_S, tree.gate.update_ledger)
         )
-        if resources.has_network:
-            nursery.start_soon(
-                recurring.FILES.repeat, PUBLISH_S, tree.locks.publish, tree.locks.tables.must_move_to_rows
-            )
+        nursery.start_soon(
+            recurring.FILES.repeat, PUBLISH_S, tree.locks.publish, tree.locks.tables.must_move_to_rows
+        )
 
 
 async def _reap(tree: FilesTree) -> float | None:

@@ -15,7 +15,7 @@ from aspenfs.host.periodic import AFTER_FAILURE_S
 from tests.support.files.volumes import CALLER, Setup, run
 
 
-def resources(setup: Setup, *, has_network: bool = False) -> Resources:
+def resources(setup: Setup) -> Resources:
     return Resources(
         store=setup.store,
         chunks=setup.volume.chunks,
@@ -24,7 +24,6 @@ def resources(setup: Setup, *, has_network: bool = False) -> Resources:
         status=dict,
         usage=setup.tree.usage,
         directory=Path("/nonexistent"),
-        has_network=has_network,
     )
 
 
@@ -102,7 +101,7 @@ def test_a_mount_without_a_session_yet_is_served(error: type[Exception]) -> None
             raise error("not now")
 
         setup.tree.orphans.round = fails  # type: ignore[method-assign]
-        await maintenance.begin(resources(setup, has_network=True), setup.tree)
+        await maintenance.begin(resources(setup), setup.tree)
 
     run(test)
 
@@ -115,7 +114,7 @@ def test_a_mount_gets_its_session_although_a_state_transfer_has_cut_the_first_at
             patch.object(setup.tree.orphans, "round", side_effect=[errors.OutcomeUnknown("transfer"), None]),
             patch.object(setup.tree.locks, "begin") as begin,
         ):
-            await maintenance.begin(resources(setup, has_network=True), setup.tree)
+            await maintenance.begin(resources(setup), setup.tree)
         assert begin.await_count == 1
         assert "serving files without" not in caplog.text
 
@@ -127,7 +126,7 @@ def test_a_mount_begins_and_ends_without_a_majority(caplog: pytest.LogCaptureFix
         setup = Setup()
         await setup.volume.format()
         with patch.object(setup.tree.orphans, "round", trio.sleep_forever):
-            await maintenance.begin(resources(setup, has_network=True), setup.tree)
+            await maintenance.begin(resources(setup), setup.tree)
         assert "cannot start a session within 10 s; serving files without one for now" in caplog.messages
         with patch.object(setup.tree.stats, "flush_atimes", side_effect=errors.NoQuorum("cut off")):
             await maintenance.end(resources(setup), setup.tree)

@@ -31,8 +31,6 @@ def _lock(call: ClientCall, handle: int, fields: WireLock) -> tuple[Opened, Tree
     """Checks a client's lock. Returns its file and tree, and the lock with this member's ids and the tag."""
     opened = call.file(handle)
     owner, is_flock, is_exclusive, start, end, _ = fields
-    if not call.member.has_locks:
-        raise errors.NoLocks("the member must be mounted again to share its locks")
     if start > end or (is_flock and (start, end) != (0, END_MAX)):
         raise errors.InvalidArgument("invalid lock range")
     owner = call.session.owner_of(owner)
@@ -167,7 +165,7 @@ def _replaced_by(new: tuple[Lock, ...], former: tuple[Lock, ...]) -> tuple[Lock,
 
 async def reclaimed(call: ClientCall) -> None:
     """Ends the reclaims of a recovery: drops the client's locks that it has not claimed."""
-    if call.session.tag and call.member.has_locks:
+    if call.session.tag:
         await call.member.files.tree.locks.drop_unclaimed(call.session.tag, trio.lowlevel.checkpoint)
 
 
