@@ -20,7 +20,7 @@ def blocks() -> Iterator[str]:
 
         A cause may name a file, repository, topic, hook or account. In that case `cluster/` and the events
         show only the general meaning below. `aspen status` shows the details, and so does the cluster's page
-        if your policies allow `read` on `forge/NAME` for a mirror, or otherwise on `{conditions.HOST}`.""")
+        if you may read the repository of a mirror, or otherwise the path `{conditions.HOST}`.""")
     for section in inspect.getsource(conditions).split("# --- ")[1:]:
         yield f"## {section.partition(' ---')[0].capitalize()}"
         kinds = [getattr(conditions, name) for name in re.findall(r"^([A-Z_]+)\b", section, re.MULTILINE)]
