@@ -170,7 +170,9 @@ def test_a_policy_that_was_edited_or_deleted_stays_so_and_each_command_says_what
     team.write(f"sys/policies/acl/guest-{name}", policy=policy_of(team, name) + own_rule)
     if cause == "was deleted":
         team.mount.aspen("secrets", "policy", "rm", f"guest-{name}")
+    source = team.mount.base / f"{name}.git"
     for command in (
+        f"git init -q --bare {source} && aspen forge import {source} {name}0 --reader {name}",
         f"aspen forge create {name}1 --reader {name}",
         f"aspen forge set {name}1 --writer {name}",
         f"echo 'contributors = [\"{name}\"]' | aspen forge policy {name}1 -",
