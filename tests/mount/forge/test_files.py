@@ -60,9 +60,9 @@ def test_an_issue_from_opening_to_closing(top: Path, issue: Path) -> None:
     assert sorted(os.listdir(top / "issues")) == ["1-it-crashes", "2-second", "NEW"]
     assert sh(top, "cat issues/last/{title,body.md,author}", WRITER) == f"It crashes!\none\n{WRITER}\n"
     assert sh(top, "cat issues/last/body.md", READER) == "more\n"
-    sh(issue, "touch labels/{a,b,a} assignees/ann; rm labels/a; mv labels/b labels/bug", WRITER)
+    sh(issue, "touch labels/{a,b,a} assignees/bin; rm labels/a; mv labels/b labels/bug", WRITER)
     sh(issue, "echo Größer > title; echo closed | tee state", WRITER)
-    assert sh(top / "issues/1-it-crashes", "echo labels/* assignees/*") == "labels/bug assignees/ann\n"
+    assert sh(top / "issues/1-it-crashes", "echo labels/* assignees/*") == "labels/bug assignees/bin\n"
     assert sh(top, "grep -rx closed issues") == "issues/1-größer/state:closed\n"
     actions = [json.loads(line)["action"] for line in (issue / "events.jsonl").read_text().splitlines()]
     assert actions[-2:] == ["retitled", "closed"]

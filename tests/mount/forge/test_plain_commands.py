@@ -60,7 +60,7 @@ def test_neither_a_pruning_fetch_nor_rm_takes_anything_from_a_patch(mount, tmp_p
     git(work, "checkout", "--detach")
     git(work, "commit", "--allow-empty", "-m", "proposed")
     git(work, "push", bare, "HEAD:refs/for/main")
-    for name in (names := ("labels/bug", "assignees/ann", "reviewers/nobody")):
+    for name in (names := ("labels/bug", "assignees/root", "reviewers/nobody")):
         (patch / name).touch()
     (patch / "state").write_text("closed")
     git(bare, "config", "fetch.prune", "true")

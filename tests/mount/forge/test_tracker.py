@@ -26,17 +26,12 @@ approvals = 1
 """
 
 
-def test_an_assignee_that_the_host_does_not_know_is_accepted_with_a_warning(mount: Mount) -> None:
+def test_an_assignee_that_the_host_does_not_know_is_refused(mount: Mount) -> None:
     says(mount, "forge create assigned")
-    for line, is_warned in (
-        ("create assigned Broken --assignee rooot --assignee root", True),
-        ("assign assigned 1 rooot --remove", False),
-        ("assign assigned 1 daemon", False),
-        ("assign assigned 1 rooot", True),
-    ):
-        printed = says(mount, f"issue {line} --json")
-        assert ("rooot" in json.loads(printed.splitlines()[-1])["assignees"]) == is_warned
-        assert printed.count("aspen: warning") == printed.count("warning: rooot is not known") == is_warned
+    assert "rooot is not known" in says(mount, "issue create assigned Broken --assignee rooot", code=1)
+    assert says(mount, "issue create assigned Broken --assignee daemon") == "1\n"
+    assert "rooot is not known" in says(mount, "issue assign assigned 1 root rooot", code=1)
+    assert json.loads(says(mount, "issue assign assigned 1 @root --json"))["assignees"] == ["@root", "daemon"]
 
 
 def test_an_issue_from_its_opening_to_its_end(mount: Mount) -> None:
@@ -47,7 +42,7 @@ def test_an_issue_from_its_opening_to_its_end(mount: Mount) -> None:
     for line in (
         "label tracked 1 bug ui",
         "label tracked 1 ui --remove",
-        "assign tracked 1 bob",
+        "assign tracked 1 daemon",
         "comment tracked 1 -m Sen",
         "comment tracked 1 -m Seen --replace 1",
     ):
@@ -62,7 +57,7 @@ def test_an_issue_from_its_opening_to_its_end(mount: Mount) -> None:
     shown = says(mount, "issue show tracked 1")
     assert "    Grüße\n    \\x1b[2J\n" in shown
     assert "root wrote comment 1 (edited)\n    Seen\n" in shown
-    [item] = json.loads(says(mount, "issue list tracked --state all --assignee bob --json"))
+    [item] = json.loads(says(mount, "issue list tracked --state all --assignee daemon --json"))
     assert (item["author"], item["labels"], item["comment_count"]) == (str(ANN), ["bug"], 1)
     shell, start = ShellComplete(aspen, {}, "aspen", ""), ["--state-dir", str(mount.state), "issue"]
     for words, typed, offer in (("show", "tracke", "tracked"), ("reopen tracked", "", "1")):

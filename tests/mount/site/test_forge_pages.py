@@ -444,6 +444,19 @@ def test_an_edit_does_not_overwrite_one_that_it_has_not_seen(site: Site) -> None
     assert site.ann.submit(refused, "edit").text("#description//p") == "mine"
 
 
+def test_the_settings_make_a_rule_for_each_branch_and_show_what_it_matches(site: Site) -> None:
+    address, work = site.create(files={}, admins=["ann"])
+    policy = 'policy=path "forge/*" { capabilities = ["read", "update", "sudo"] }'
+    made = site.new_token("ann", "--write", work.name)
+    site.mount.aspen("secrets", "write", f"sys/policies/acl/{made['policy']}", policy)
+    admin = Visitor(site.url).sign_in(made["token"])
+    page = admin.submit(admin.get(f"{address}/-/settings"), "rule", refs="main, mian", approvals="1")
+    assert page.texts("#rules//summary/code") == ["refs/heads/main", "refs/heads/mian"]
+    matches = [text.partition("1 approval ")[2] for text in page.texts("#rules//summary")[:2]]
+    assert matches == ["matches refs/heads/main", "matches no branch or tag yet"]
+    assert "there is no branch mian" in alert(admin.submit(page, "general", 400, branch="mian"))
+
+
 def test_a_patch_shows_what_blocks_it_until_it_is_merged(site: Site) -> None:
     address, work = site.patch(approvals=1, checks=["tests"])
     page = site.bob.submit(site.bob.get(address), "approve")

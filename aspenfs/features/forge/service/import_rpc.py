@@ -85,8 +85,12 @@ async def _settings(service: ForgeService, importer: Importer, call: Call) -> di
     async def change(name: str) -> None:
         if name == "readers" and params[name]:  # an import closes a repository, and never opens one
             return
+        who = service.people.who(call.uid)
         try:
-            await service.forge.change(params["name"], service.people.who(call.uid), **{name: params[name]})
+            if name == "branch":
+                await service.forge.import_default_branch(repository, who, params[name])
+            else:
+                await service.forge.change(params["name"], who, **{name: params[name]})
         except (errors.NotPermitted, errors.InvalidArgument) as error:
             importer.notes.append(f"the new {name} of the repository: {error}")
         else:

@@ -235,17 +235,7 @@ async def _open(request: _Request) -> dict[str, Any]:
     labels = request.names("labels")
     assignees = request.users("assignees")
     item = await request.tracker.open_issue(request.author, title, body, labels, assignees)
-    return _summary(item) | _warnings(request, item.assignees)
-
-
-async def _assign(request: _Request) -> dict[str, Any]:
-    summary = await _triage(Tracker.assign, request)
-    return summary | _warnings(request, {*request.users("add")} & {*summary["assignees"]})
-
-
-def _warnings(request: _Request, assignees: Iterable[str]) -> dict[str, list[str]]:
-    """Returns warnings of unknown assignees. Refusing them would break what earlier releases accepted."""
-    return {"warnings": doubts} if (doubts := request.tracker.doubts(assignees)) else {}
+    return _summary(item)
 
 
 async def _open_patch(request: _Request) -> dict[str, Any]:
@@ -482,7 +472,7 @@ METHODS: Final[Mapping[str, TrackerMethod]] = {
     "tracker.edit": TrackerMethod(_edit, f"{_ITEM} title body state target draft expected"),
     "tracker.comment": TrackerMethod(_comment, f"{_ITEM} text replace"),
     "tracker.label": TrackerMethod(partial(_triage, Tracker.label), f"{_ITEM} add remove"),
-    "tracker.assign": TrackerMethod(_assign, f"{_ITEM} add remove"),
+    "tracker.assign": TrackerMethod(partial(_triage, Tracker.assign), f"{_ITEM} add remove"),
     "tracker.review": TrackerMethod(_review, f"{_ITEM} verdict head text target", slow=True),
     "tracker.request_review": TrackerMethod(partial(_triage, Tracker.request_review), f"{_ITEM} add remove"),
     "tracker.dismiss": TrackerMethod(_dismiss, f"{_ITEM} reviewer", slow=True),

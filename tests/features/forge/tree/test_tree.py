@@ -133,7 +133,7 @@ async def test_head_links_to_a_commit_unless_it_names_a_branch(team: Team, tmp_p
     assert await paths.readlink("r/HEAD") == f"commits/{team.first}/tree"
     await team.push("HEAD", "ref: refs/tags/none", ADMIN)
     assert "HEAD" not in await paths.listdir("r")
-    await team.forge.change("r", ADMIN, branch="next")
+    await team.push("HEAD", "ref: refs/heads/next", ADMIN)
     assert await paths.readlink("r/HEAD") == "branches/next"
 
 

@@ -8,8 +8,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from aspenfs.features.forge.core.branch_protection import rules_of
-from aspenfs.features.forge.core.names import HEADS
+from aspenfs import errors
+from aspenfs.features.forge.core.branch_protection import rules_of, symbolic_ref_chain
+from aspenfs.features.forge.core.names import HEADS, printable_ref
 from aspenfs.features.forge.core.policy import RepositorySettings
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
@@ -53,6 +54,18 @@ def adopt(
 def _creates_branch(change: RefChange) -> bool:
     name, old, new = change
     return name.startswith(HEADS) and old is None and new is not None and not new.startswith(SYMBOLIC)
+
+
+def check_new_head(repository: Repository, head: bytes) -> None:
+    """Raises InvalidArgument if a new value of HEAD names a missing branch, although others exist."""
+    if head == repository.refs.get(b"HEAD") or not any(repository.refs.below(HEADS)):
+        return
+    ref = head.removeprefix(SYMBOLIC)
+    if repository.refs.get(symbolic_ref_chain(repository, ref)[-1]) is None:
+        raise errors.InvalidArgument(
+            f"there is no branch {printable_ref(ref.removeprefix(HEADS))} in {repository.settings.name}: "
+            "check the name, or push the branch first"
+        )
 
 
 def choose(repository: Repository, head: bytes, *, is_by_git: bool) -> RepositorySettings | None:

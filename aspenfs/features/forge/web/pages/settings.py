@@ -11,7 +11,7 @@ from starlette.responses import Response
 from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.forge.core import policy_file
-from aspenfs.features.forge.core.names import HEADS, check_repository, printable_ref
+from aspenfs.features.forge.core.names import HEADS, check_repository, listed_patterns, printable_ref
 from aspenfs.features.forge.core.policy import (
     ROLES,
     RefRule,
@@ -22,6 +22,7 @@ from aspenfs.features.forge.core.policy import (
 from aspenfs.features.forge.service.guest_shares import GuestShares
 from aspenfs.features.forge.service.management import METHODS
 from aspenfs.features.forge.service.requester import Requester, advice_for
+from aspenfs.features.forge.service.rpc import describe_matches
 from aspenfs.features.forge.web.authentication import Visitor
 from aspenfs.features.forge.web.pages.account import REFUSALS, requester_of, words_in
 from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
@@ -82,6 +83,7 @@ async def _page(repository_visit: RepositoryVisit, removed: RefRule | None = Non
         missing_shares=await GuestShares(visitor.service.secrets).missing(settings),
         meanings=policy_file.MEANINGS,
         rules=[asdict(rule) for rule in settings.rules],
+        matches=[await describe_matches(repository_visit.repository, rule) for rule in settings.rules],
         removed=removed and asdict(removed),
         edition_seen=_edition(settings),
         may_delete=visitor.may_manage(repository_visit.repository, SecretsOperation.DELETE),
@@ -139,8 +141,9 @@ def _policy_change(settings: RepositorySettings, form: Mapping[str, str]) -> dic
     if form["action"] == "remove-rule":
         return {"rules": rules[:at] + rules[at + 1 :]}
     refs = form.get("refs", "").strip()
+    is_kept = at < len(rules) and refs == rules[at]["refs"]  # a stored pattern may have a comma
     rule = {
-        "refs": refs and ref_pattern(refs),
+        "refs": refs if is_kept or not refs else [ref_pattern(name) for name in listed_patterns(refs)],
         "who": words_in(form.get("who", "")),
         "fast_forward": "fast_forward" in form,
         "approvals": number(form, "approvals", 0),

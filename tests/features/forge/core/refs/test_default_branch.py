@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from aspenfs import errors
 from aspenfs.features.forge.core.refs.default_branch import PROVISIONAL_NS
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from tests.support.forge.teams import ADMIN, ANN, Team, in_team
@@ -86,3 +87,13 @@ async def test_the_branch_and_other_settings_change_in_one_commit(team: Team) ->
     team.store.overtaking = lambda: team.forge.change("new", ADMIN, readers=["bob"])
     changed = await team.forge.change("new", ADMIN, branch="trunk", description="again")
     assert (changed.description, [*changed.readers]) == ("again", ["bob"])
+
+
+@in_team
+async def test_a_new_default_branch_must_exist_unless_it_is_imported(team: Team) -> None:
+    with pytest.raises(errors.InvalidArgument, match="there is no branch mian in r"):
+        await team.forge.change("r", ADMIN, branch="mian", description="both")
+    assert (team.ref("HEAD"), team.repository.settings.description) == ("ref: refs/heads/main", "")
+    await team.forge.import_default_branch(team.repository, ADMIN, "later")
+    changed = await team.forge.change("r", ADMIN, branch="later", description="kept")
+    assert (team.ref("HEAD"), changed.description) == ("ref: refs/heads/later", "kept")

@@ -208,3 +208,15 @@ async def test_a_reviewer_must_be_known_to_the_host_or_to_the_policy(team: Team)
     with pytest.raises(errors.InvalidArgument, match="bbo is not known on this host"):
         await tracker.request_review(1, ANN, ["bob", "bbo"])
     assert (await tracker.request_review(1, ANN, ["bob", "dee"])).requested_reviewers == ("bob", "dee")
+
+
+@in_team
+async def test_only_a_new_assignee_must_be_known_and_a_group_reaches_its_members(team: Team):
+    await team.tracker.open_issue(ANN, "Old", assignees=["gone"])
+    tracker = Tracker(team.repository, team.forge.clock, None, None, {"@ops"}.__contains__)
+    for refused in (tracker.assign(1, ANN, ["bob", "Cy"]), tracker.open_issue(ANN, "New", assignees=["@cy"])):
+        with pytest.raises(errors.InvalidArgument, match=r"assignee: (Cy|@cy) is not known on this host"):
+            await refused
+    assert (await tracker.assign(1, ANN, ["gone", "cy", "@ops"])).assignees == ("@ops", "cy", "gone")
+    for who, count in ((BOB, 0), (BOB._replace(names=BOB.names | {"@ops"}), 1)):
+        assert len((await team.forge.waiting.of(who, bool))["assigned"]) == count
