@@ -102,7 +102,7 @@ class Place(Secrets):
         return (await self("update", f"auth/token/create/{name}", wanted, **more)).auth
 
     async def principal(self, auth):
-        forge = SimpleNamespace(store=self.store, host=str)
+        forge = SimpleNamespace(store=self.store, host=str, former_names=self.people.former_names)
         service = SimpleNamespace(forge=forge, people=self.people, secrets=self.core)
         peer = SimpleNamespace(uid=None, gid=None, pid=None, remote="", certificates=())
         return (await identify(service, peer, auth["client_token"])).who
