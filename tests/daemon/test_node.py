@@ -78,7 +78,7 @@ async def test_a_failed_handover_fails_the_end_only_if_a_sync_failed(
 
 @in_trio
 async def test_no_successor_follows_a_failed_sync_of_chunks_that_the_log_has_not_seen(tmp_path: Path) -> None:
-    with suppress(errors.SyncFailed), opened(tmp_path) as node, patch.object(node, "_is_kept", True):
+    with suppress(errors.SyncFailed), opened(tmp_path) as node, patch.object(node._stopping, "is_kept", True):
         node.chunk_store.put(b"x")
         before = node._stays()
         with patch("os.fdatasync", side_effect=OSError(errno.EIO, "lost")), suppress(errors.SyncFailed):
