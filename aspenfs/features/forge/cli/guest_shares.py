@@ -5,10 +5,10 @@ from typing import Any
 
 import click
 
-from aspenfs.console.output import escape_bytes
+from aspenfs.console.output import escape_text
 
 
 def warn_of_missing_shares(answer: Mapping[str, Any]) -> None:
     for share in answer.get("missing_shares", ()):
-        cause = escape_bytes(share["cause"].encode())
+        cause = escape_text(share["cause"])
         click.echo(f"aspen: warning: {cause}. An administrator can run:\n  {share['command']}", err=True)
