@@ -22,6 +22,7 @@ from aspenfs.events.core.stream import EventStream
 from aspenfs.events.web import events
 from aspenfs.features.cluster_status.web import metrics
 from aspenfs.features.topics.core.model import TopicMessage
+from aspenfs.features.topics.core.producers import of_user
 from aspenfs.features.topics.web import api
 from aspenfs.state_machine.types import put
 from aspenfs.web.connection import HttpPeer
@@ -369,6 +370,15 @@ async def test_another_token_may_repeat_a_message_but_its_own_is_not_dropped(wor
         batch = {"messages": [{"payload": payload}], "producer": "p", "sequence": 0}
         status, answer = await world.ask(token, PUBLISH, batch)
         assert (status, answer.get("repeated")) == outcome
+
+
+@in_world
+async def test_a_token_cannot_use_up_the_numbers_of_a_local_users_producer(world):
+    batch = {"messages": [{"payload": "a"}], "producer": "uid:33:p", "sequence": 0}
+    for repeated in 0, 1:
+        assert (await world.ask(world.worker, PUBLISH, batch))[1]["repeated"] == repeated
+    await world.topics.publish_batch("t", [TopicMessage(b"b")], of_user(33, b"p"), 0, b"")
+    assert world.topics.describe("t")["messages"] == 2
 
 
 @in_world

@@ -34,8 +34,13 @@ _USER_PREFIX: Final = re.compile(rb"uid:[0-9]{1,10}:")
 
 
 def of_user(uid: int, name: bytes) -> bytes:
-    """Returns the whole name of a local user's producer. Those of root and of logins have no prefix."""
+    """Returns the whole name of a local user's producer. Those of root and of logins need no prefix."""
     return b"uid:%d:%s" % (uid, name)
+
+
+def of_login(name: bytes) -> bytes:
+    """Returns the whole name of a login's producer, which is never that of an ordinary user's."""
+    return of_user(0, name) if _USER_PREFIX.match(name) else name
 
 
 def short_hash(*fields: Any) -> bytes:
