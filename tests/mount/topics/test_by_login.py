@@ -95,10 +95,11 @@ def test_the_nightly_job_of_two_uids_and_a_login_runs_once(site, tmp_path):
     for uid, node in zip((60997, 60998), site.cluster.living, strict=False):
         ids = {"user": uid, "group": uid, "extra_groups": []}
         environment = {**os.environ, **node.environment}
+        script = f"exec 2>&1\n{nightly}"  # cron mails both outputs
         outputs.append(
-            subprocess.check_output(nightly, shell=True, text=True, cwd="/", env=environment, **ids)
+            subprocess.check_output(script, shell=True, text=True, cwd="/", env=environment, **ids)
         )
-    assert [*outputs, host.says(nightly)] == ["running the backup\n", "", ""]
+    assert [*outputs, host.says(script)] == ["running the backup\n", "", ""]
 
     site.aspen("topic publish nightly a b c --producer mixed")
     publishing = ["aspen", "topic", "publish", "nightly", "x", "b", "z", "--producer", "mixed", "--json"]

@@ -22,7 +22,9 @@ class Burst:
         # Maps the lane and offset of each job seen so far to the attempt that it was due for at first sight.
         # That becomes None once the job has been seen delayed or failed.
         self._awaited_attempts: dict[tuple[int, int], int | None] = {}
-        self._ends = self._next_jobs(link)["ends"]
+        listing = self._next_jobs(link)
+        self._ends = listing["ends"]
+        self._dead_at_start = listing["dead"]
 
     def has_work(self, link: TopicClient) -> bool:
         listing = self._next_jobs(link)
@@ -42,14 +44,23 @@ class Burst:
         return False
 
     def check_none_fails(self, link: TopicClient) -> None:
-        """Raises Failure if the group has jobs that have failed, and have not succeeded since."""
-        if failing := self._next_jobs(link)["failing"]:
-            names = shlex.join([link.topic, self._group])
+        """Raises Failure if the group has jobs that are failing, or that it has given up meanwhile."""
+        listing = self._next_jobs(link)
+        names = shlex.join([link.topic, self._group])
+        if failing := listing["failing"]:
             raise Failure(
                 f"group {self._group} of {link.topic} has failing jobs ({failing})",
-                advice=f"on a member, `aspen topic jobs {names} --failing` shows why. Fix the cause, run "
-                f"`aspen topic retry {names} --all`, and repeat this command; "
+                advice=f"as root on a member, `aspen topic jobs {names} --failing` shows why. Fix the cause, "
+                f"run `aspen topic retry {names} --all`, and repeat this command; "
                 f"or give a job up with `aspen topic drop {names} JOB`",
+                name="JobsFailing",
+            )
+        given_up = listing["dead"] - self._dead_at_start
+        if given_up > 0:
+            raise Failure(
+                f"group {self._group} of {link.topic} has new dead letters ({given_up})",
+                advice=f"as root on a member, `aspen topic dead {names}` shows them. Fix the cause, run "
+                f"`aspen topic redrive {names}`, and repeat this command",
                 name="JobsFailing",
             )
 

@@ -29,6 +29,7 @@ class NextJobs(TypedDict):
     ends: list[int]  # for each lane, the offset of the next job to be published
     settling: bool  # further jobs may get their turn without a verdict
     failing: int
+    dead: int
 
 
 def next_jobs(catalog: TopicCatalog, topic: str, group: str, now_ms: int) -> NextJobs:
@@ -44,11 +45,13 @@ def next_jobs(catalog: TopicCatalog, topic: str, group: str, now_ms: int) -> Nex
             first_unread = max(lane.next, span.first)
             if first_unread < span.end:
                 jobs.append(((number, first_unread), PendingMessage(0)))
+    description = catalog.describe_group(topic, group)
     return {
         "jobs": [_describe(place, job, now_ms) for place, job in jobs],
         "ends": [span.end for span in spans],
         "settling": bool(state.unsettled),
-        "failing": catalog.describe_group(topic, group)["failing"],
+        "failing": description["failing"],
+        "dead": description["dead"],
     }
 
 

@@ -98,8 +98,8 @@ class TopicsMonitor:
         text = f"jobs have been running for more than six hours in: {format_counts(counts)}"
         advice = (
             f"`aspen topic jobs {words} --payload` shows them; kill a job's process on its worker's host to "
-            f"have it retried, or give it up with `aspen topic drop {words} {hung_jobs[names[0]][0]}`; "
-            "`timeout` around the worker's command prevents this"
+            f"have it retried, or give it up with `aspen topic drop {words} {hung_jobs[names[0]][0]}` "
+            "before you kill it; `timeout` around the worker's command prevents this"
         )
         return [conditions.QUEUE_JOB_HUNG(text, advice, subject=conditions.HOST)]
 

@@ -105,6 +105,20 @@ async def test_it_ends_although_failing_jobs_are_due_again_at_once(node, topics)
 
 
 @alone
+async def test_it_fails_for_a_new_dead_letter_but_not_for_an_earlier_one(node, topics):
+    await topics.create("t", queue=True)
+    await topics.create_group("t", "g", max_deliveries=1)
+    for _ in range(2):
+        await publish(topics, 1)
+        watcher = Watcher(topics)
+        watcher.burst.check_none_fails(watcher)
+        await topics.nack("t", "g", await take(topics))
+        assert not watcher.waits()
+        with pytest.raises(Failure, match=r"new dead letters \(1\)"):
+            watcher.burst.check_none_fails(watcher)
+
+
+@alone
 async def test_a_partitioned_group_is_refused(node, topics):
     await topics.create("t")
     await topics.create_group("t", "g", mode="partitioned")
