@@ -14,7 +14,6 @@ from aspenfs.file_locks.keys import lock_key
 from aspenfs.file_locks.parking import tag_of, with_tag
 from aspenfs.file_locks.queues import LockQueues
 from aspenfs.file_locks.tables import LockTables
-from aspenfs.state_machine.levels import LOCK_DELEGATIONS
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.locks.table import Lock, Table
 
@@ -101,7 +100,7 @@ class DelegationHolder:
 
     def may_delegate(self, lock: Lock) -> bool:
         """Whether a delegation may stand for such a lock. A node alone has rows only for its clients."""
-        return bool(tag_of(lock)) if self.store.alone else self.store.level >= LOCK_DELEGATIONS
+        return bool(tag_of(lock)) or not self.store.alone
 
     def has_delegation_row(self, ino: int) -> bool:
         row = self.store.get(lock_key(ino, self.store.node_id))
@@ -113,8 +112,6 @@ class DelegationHolder:
         """
         node_id = self.store.node_id
         host = int.from_bytes(event.key[11:19], "big")  # it follows the prefix and the inode's number
-        if self.store.level < LOCK_DELEGATIONS:
-            return
         with suppress(errors.NotSupported):  # the next request for this file reports it
             if host != node_id and self.delegations.watches(ino):
                 values = [record.value for record in (event.record, event.previous) if record is not None]

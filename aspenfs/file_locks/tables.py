@@ -14,7 +14,6 @@ from aspenfs.file_locks.fences import Tenure
 from aspenfs.file_locks.keys import kept_locks_key
 from aspenfs.file_locks.parking import shown
 from aspenfs.file_locks.ports import LockHost, LockSession
-from aspenfs.state_machine.levels import SHARED_LOCKS
 from aspenfs.state_machine.types import delete, put
 from aspenfs.vfs.locks.host_locks import decode_table
 from aspenfs.vfs.locks.table import Lock, Table, is_request, with_waiters_granted
@@ -45,10 +44,8 @@ class LockTables:
 
     @property
     def alone(self) -> bool:
-        """Whether only this node's locks count: it is a single node, or the cluster does not share
-        locks yet.
-        """
-        return self.store.alone or self.store.level < SHARED_LOCKS
+        """Whether only this node's locks count, since it is a single node."""
+        return self.store.alone
 
     @property
     def validity(self) -> Validity:

@@ -9,7 +9,6 @@ from aspenfs.chunks.core.rows import I64
 from aspenfs.file_locks.keys import TIMEOUT_KEY
 from aspenfs.file_locks.ports import LockHost
 from aspenfs.limits import LOCK_TIMEOUT_MS_MAX, SESSION_TTL_MS
-from aspenfs.state_machine.levels import LOCK_TIMEOUT
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import delete, put
 
@@ -20,7 +19,7 @@ def lock_timeout_ms(store: Store) -> int:
 
 
 async def set_lock_timeout(volume: LockHost, timeout_ms: int) -> None:
-    """Raises InvalidArgument, or UpgradeNeeded while a member would ignore the setting."""
+    """Raises InvalidArgument if it is out of range."""
     if not SESSION_TTL_MS <= timeout_ms <= LOCK_TIMEOUT_MS_MAX:
         raise errors.InvalidArgument(
             f"the lock timeout must be between {SESSION_TTL_MS // 1000}s and {LOCK_TIMEOUT_MS_MAX // 60_000}m"
@@ -28,5 +27,4 @@ async def set_lock_timeout(volume: LockHost, timeout_ms: int) -> None:
     if timeout_ms == SESSION_TTL_MS:
         await volume.txn([], [delete(TIMEOUT_KEY)])
     else:
-        await volume.store.require_level(LOCK_TIMEOUT)
         await volume.txn([], [put(TIMEOUT_KEY, I64(timeout_ms))])

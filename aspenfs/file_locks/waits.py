@@ -16,7 +16,6 @@ from aspenfs.file_locks.queues import LockQueues
 from aspenfs.file_locks.tables import LockTables
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
 from aspenfs.patience import is_patient
-from aspenfs.state_machine.levels import LOCK_DELEGATIONS, SHARED_LOCKS
 from aspenfs.state_machine.types import EQUAL, Compare, compare_mod_revision
 from aspenfs.vfs.locks.table import Lock, Table, deadlock_cycle, is_request
 
@@ -38,18 +37,10 @@ class LockWaits:
         tasks = self.volume.tasks
         session = self.session
         until_ns = self.volume.monotonic_ns() + PROPOSAL_TIMEOUT_MS * 1_000_000
-        while not session.created or self.volume.fences.lapsed or self._is_rising():
+        while not session.created or self.volume.fences.lapsed:
             if tasks is None or (not waits and self.volume.monotonic_ns() > until_ns and not is_patient()):
                 raise errors.NoLocks("this host is not connected to the cluster")
-            try:
-                if session.created and self._is_rising():
-                    await self.store.require_level(SHARED_LOCKS)
-                else:
-                    await tasks.pause()
-            except errors.UpgradeNeeded:
-                break  # until then each node has locks of its own
-            except errors.NoQuorum:
-                continue
+            await tasks.pause()
         while not self.tables.alone and (elsewhere := list(lock_rows.nodes_with_private_locks(self.volume))):
             host, for_ever = max(elsewhere, key=itemgetter(1))  # a node that keeps them for ever comes first
             if for_ever:
@@ -58,12 +49,6 @@ class LockWaits:
                 raise errors.NoLocks(f"node {host} has not reported its locks yet")
             await tasks.pause()
         return session.created
-
-    def _is_rising(self) -> bool:
-        """Whether the cluster has yet to reach the feature level of shared locks. It soon will, unless a
-        member runs an older release.
-        """
-        return self.store.level < SHARED_LOCKS and not self.store.is_only_member
 
     async def granted(self, ino: int, request: LockRequest, session: int) -> bool:
         """Waits until a queued request is granted. Returns False if the session ends first. Raises
@@ -111,7 +96,7 @@ class LockWaits:
         """Whether a queued fcntl(2) request is still waiting, in a file with delegations. Its row is their
         recall.
         """
-        if request.wanted.is_flock or self.store.level < LOCK_DELEGATIONS:
+        if request.wanted.is_flock:
             return False
         table = self.tables.rows(ino).table
         return any(map(is_delegation, table)) and any(is_request(lock, request.wanted) for lock in table)

@@ -12,7 +12,7 @@ from aspenfs.features.files.core import layout
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.file_locks.manager import Locks
 from aspenfs.file_locks.ports import RECALL_LOCKS
-from aspenfs.state_machine.levels import LOCK_DELEGATIONS
+from aspenfs.state_machine.levels import LOWEST_SERVED
 from tests.support.coherence.hosts import POLL_S, run, together
 from tests.support.coherence.locks import (
     CUT_OFF_S,
@@ -31,10 +31,10 @@ SHARED = lock(write=False)
 SESSION_S = limits.SESSION_TTL_MS / 1000
 
 
-def with_hosts(test, level=LOCK_DELEGATIONS):
+def with_hosts(test):
     async def main(hosts):
         three = [await hosts.host(node_id, mode="wsync") for node_id in (1, 2, 3)]
-        await three[0].store.require_level(level)
+        await three[0].store.require_level(LOWEST_SERVED)
         await hosts.everywhere()
         await test(hosts, *three)
 
@@ -70,13 +70,6 @@ def test_a_kept_lock_needs_no_commit_and_still_excludes_the_processes_of_its_hos
         assert not a.tree.may_have_locks(INO)
 
     with_hosts(test)
-
-
-def test_below_the_level_every_lock_is_in_the_rows():
-    async def test(hosts, a, b, c):
-        assert min([await commits(hosts, a, lock()) for _ in range(2 * limits.LOCKS_IN_A_ROW)]) == 2
-
-    with_hosts(test, LOCK_DELEGATIONS - 1)
 
 
 def test_hosts_keep_shared_locks_side_by_side_until_one_writes():

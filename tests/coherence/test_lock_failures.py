@@ -128,7 +128,7 @@ def test_a_waiting_request_queues_again_after_its_session_has_ended() -> None:
 def test_a_node_without_a_majority_refuses_its_first_lock() -> None:
     async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
         a.store.cut = True
-        with pytest.raises(errors.NoLocks, match="not connected to the cluster"):
+        with pytest.raises(errors.NoLocks, match="cannot reach a quorum"):
             await a.tree.lock(INO, lock(), waits=False)
 
     with_hosts(test)

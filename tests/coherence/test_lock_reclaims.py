@@ -9,7 +9,7 @@ from aspenfs import errors, limits
 from aspenfs.features.files.core import layout
 from aspenfs.file_locks.parking import GRACE_NS, KEPT_NS, by_age, make_tag, parked, with_tag
 from aspenfs.file_locks.timeout import lock_timeout_ms, set_lock_timeout
-from aspenfs.state_machine.levels import LOCK_DELEGATIONS
+from aspenfs.state_machine.levels import LOWEST_SERVED
 from tests.support.coherence.hosts import run
 from tests.support.coherence.locks import INO, lock, start_waiting, table, tries
 
@@ -23,7 +23,7 @@ def with_holder(test, held=MINE, *, is_delegated=False):
 
     async def main(hosts):
         a, b, c = [await hosts.host(node_id, mode="wsync") for node_id in (1, 2, 3)]
-        await a.store.require_level(LOCK_DELEGATIONS)
+        await a.store.require_level(LOWEST_SERVED)
         for _ in range(is_delegated * (limits.LOCKS_IN_A_ROW + 1)):
             assert await tries(a, INO, held)
             await a.tree.unlock(INO, held)
@@ -204,14 +204,11 @@ def test_an_absent_host_keeps_its_lock_for_the_timeout_that_is_set(who):
     with_holder(test, MINE if who == "client" else lock(7))
 
 
-def test_a_timeout_is_refused_if_it_is_out_of_range_or_a_member_would_ignore_it():
+def test_a_timeout_is_refused_if_it_is_out_of_range():
     async def test(hosts, a, b, c):
         for timeout_ms in (limits.SESSION_TTL_MS - 1, limits.LOCK_TIMEOUT_MS_MAX + 1):
             with pytest.raises(errors.InvalidArgument):
                 await set_lock_timeout(a.volume, timeout_ms)
-        hosts.outdated = True
-        with pytest.raises(errors.UpgradeNeeded):
-            await set_lock_timeout(a.volume, 90_000)
         assert lock_timeout_ms(a.store) == limits.SESSION_TTL_MS
 
     with_holder(test)

@@ -11,7 +11,6 @@ from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.file_locks.rows import BY_KERNEL
 from aspenfs.limits import SESSION_TTL_MS
-from aspenfs.state_machine.levels import SHARED_LOCKS
 from tests.support.coherence.hosts import POLL_S, Host, Hosts, run, together, with_hosts
 from tests.support.coherence.locks import CUT_OFF_S, lock, tries
 from tests.support.files.volumes import CALLER
@@ -96,7 +95,8 @@ def test_the_locks_of_a_host_that_is_gone_are_free(how: str) -> None:
             await a.unmount()
         a.kill()
         await b.tree.lock(ino, lock(), waits=True)
-        assert trio.current_time() - began < (0.1 if how == "unmount" else SESSION_TTL_MS / 1000 + 1)
+        # After an unmount, the waiter may have to wait for the next round of upkeep.
+        assert trio.current_time() - began < (1 if how == "unmount" else SESSION_TTL_MS / 1000 + 1)
 
     with_hosts(test)
 
@@ -229,36 +229,6 @@ def test_a_host_that_comes_back_has_the_locks_that_nobody_took() -> None:
         assert not await tries(b, ino, lock())
 
     with_hosts(test)
-
-
-def test_below_the_level_each_host_has_its_own_locks() -> None:
-    async def main(hosts: Hosts) -> None:
-        hosts.outdated = True
-        a, b = [await hosts.host(node_id) for node_id in (1, 2)]
-        ino = (await a.mounted.create(b"f", b"")).ino
-        await hosts.everywhere()
-        assert await tries(a, ino, lock(1))
-        assert await tries(b, ino, lock(1))
-        assert not await tries(a, ino, lock(2))
-        hosts.outdated = False
-        await a.store.require_level(SHARED_LOCKS)
-        await hosts.everywhere()
-        await b.tree.unlock(ino, lock(1))
-        assert not await tries(b, ino, lock(1))
-        await a.tree.unlock(ino, lock(1))
-        assert await tries(b, ino, lock(1))
-
-    run(main)
-
-
-def test_a_lock_does_not_raise_the_level_of_a_host_that_was_just_left_alone() -> None:
-    async def main(hosts: Hosts) -> None:
-        hosts.is_left_alone = True
-        a = await hosts.host(1)
-        assert await tries(a, (await a.mounted.create(b"f", b"")).ino, lock(1))
-        assert a.store.level < SHARED_LOCKS
-
-    run(main)
 
 
 def test_locks_of_a_host_that_was_alone_are_there_before_others_get_any() -> None:

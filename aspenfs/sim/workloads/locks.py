@@ -22,7 +22,7 @@ from aspenfs.sim.invariants import Violation
 from aspenfs.sim.scheduler import RandomStreams
 from aspenfs.sim.workloads.file_nodes import SimFilesMount
 from aspenfs.sim.workloads.files import FAILURES, FileWorkload, RootCaller
-from aspenfs.state_machine.levels import SHARED_LOCKS
+from aspenfs.state_machine.levels import LOWEST_SERVED
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.locks.table import END_MAX, Lock, conflict
 
@@ -207,9 +207,9 @@ class LockProgram:
         self.is_done = True
 
     def _may_lock(self) -> bool:
-        """Whether the run goes on, locks hold between nodes, and the node has a session."""
-        is_shared = self.host.store.level >= SHARED_LOCKS
-        return not self._workload.files.stopped and is_shared and bool(self._tree.orphans.session.created)
+        """Whether the run goes on, a daemon would serve, and the node has a session."""
+        is_served = self.host.store.level >= LOWEST_SERVED
+        return not self._workload.files.stopped and is_served and bool(self._tree.orphans.session.created)
 
     async def _ensure(self, name: bytes) -> int:
         await self._tree.gate.before_lookup(layout.ROOT, name)

@@ -275,8 +275,6 @@ class HostStore:
 
     async def require_level(self, level: int) -> None:
         if level > self.level:
-            if self.hosts.outdated:
-                raise errors.UpgradeNeeded("there is a member of an older release")
             await self._run(self.engine.level_command(level))
 
     async def lease_grant(self, ttl_ms: int, lease: int = 0) -> int:
@@ -429,7 +427,7 @@ class Hosts:
         self.clock = VirtualClock()
         self.chunk_store = MemoryChunks()  # replicated beside the log: every host has every chunk
         self.log: list[Entry] = []
-        self.alone = self.outdated = False
+        self.alone = False
         self.has_leader = True
         self.is_left_alone = False  # there is one member, and its proposals are still in flight
         self.changed = trio.Event()
