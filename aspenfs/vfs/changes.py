@@ -133,30 +133,37 @@ class MountChanges:
             if len(events) > _CONDENSED_EVENTS_MIN:
                 for tree in self.inodes.trees:
                     events = tree.condensed(events)
-        client_inodes = self.fronts.holders
         # All keys of a deleted range may name one entry, and each repetition would wake the notifier.
         previous: tuple[Tree, Invalidation] | None = None
         for event in events:
-            key = event[0]
-            for tree in self.concerned.get(key[:2], ()):
+            for tree in self.concerned.get(event[0][:2], ()):
                 tree.on_change(event, own)
-                if own:
-                    continue
-                ino = tree.inode_of_key(key)
-                may_be_in_kernel = ino is None or self.inodes.knows(self.inodes.inode_of(tree, ino))
-                if not may_be_in_kernel and (tree, ino) not in client_inodes:
-                    continue
-                for invalidation in tree.invalidations(event):
-                    if invalidation.ino is not None and tree.changes_permissions(event):
-                        invalidation = invalidation._replace(permissions=True)
-                    if previous == (tree, invalidation):
-                        continue
-                    previous = tree, invalidation
-                    self.invalidate(tree, invalidation)
-                    if client_inodes:
-                        self.fronts.invalidate(tree, invalidation)
+                if not own:
+                    previous = self._invalidate_for(tree, event, previous)
         if deletes_cached_key:
             self.coherence.deleted_keys.note_queued()
+
+    def _invalidate_for(
+        self, tree: Tree, event: Event, previous: tuple[Tree, Invalidation] | None
+    ) -> tuple[Tree, Invalidation] | None:
+        """Drops what one change outdates, in the kernel and at clients. It does not repeat the `previous`
+        invalidation, and returns the last one.
+        """
+        client_inodes = self.fronts.holders
+        ino = tree.inode_of_key(event[0])
+        may_be_in_kernel = ino is None or self.inodes.knows(self.inodes.inode_of(tree, ino))
+        if not may_be_in_kernel and (tree, ino) not in client_inodes:
+            return previous
+        for invalidation in tree.invalidations(event):
+            if invalidation.ino is not None and tree.changes_permissions(event):
+                invalidation = invalidation._replace(permissions=True)
+            if previous == (tree, invalidation):
+                continue
+            previous = tree, invalidation
+            self.invalidate(tree, invalidation)
+            if client_inodes:
+                self.fronts.invalidate(tree, invalidation)
+        return previous
 
     def _takes_name_of_key(self, events: Sequence[Event]) -> bool:
         return any(any(map(tree.takes_name, events)) for tree in self.inodes.trees if tree.has_keys)

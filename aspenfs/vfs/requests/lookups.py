@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.lru import Lru
@@ -24,6 +24,17 @@ from aspenfs.vfs.tree import Attr, Caller, PathChanged, Tree
 from aspenfs.vfs.values.whole_values import WholeValues
 
 _SECRET_NAMES_MAX: Final = 4096
+
+
+class _KnownDirectory(NamedTuple):
+    """The directory that the kernel had under a name when its LOOKUP began."""
+
+    entry: Entry
+    moves: int  # its renames until then
+
+    @property
+    def has_moved(self) -> bool:
+        return self.entry.moves != self.moves
 
 
 @dataclass(eq=False, repr=False)
@@ -62,8 +73,8 @@ class Lookups:
         place = (parent, name)
         thread = caller.pid if caller else 0
         # This is read before any wait, to detect a rename of the directory that overlaps this request.
-        directory = self.names.directory_at(place)
-        moves = directory.moves if directory else 0
+        entry = self.names.directory_at(place)
+        directory = _KnownDirectory(entry, entry.moves) if entry else None
         tree, ino = self.inodes.locate(parent)
         if self.values.storing_late and tree.has_values:
             await self.values.wait_for_late()
@@ -91,7 +102,7 @@ class Lookups:
                 if self.is_hidden(tree, attr.ino):
                     raise errors.NotFound(name)
         except errors.NotFound:
-            if reply := await self._not_found(tree, place, caller, directory, moves):
+            if reply := await self._not_found(tree, place, caller, directory):
                 return reply
             raise
         except errors.Stale:
@@ -103,7 +114,7 @@ class Lookups:
             return self._top_of_damaged(name)
         # A tree's own name is in the root directory, where no host can change it.
         if tree.checks_paths and self.inodes.locate(parent)[0] is tree:
-            return await self._found(tree, place, attr, caller, directory, moves)
+            return await self._found(tree, place, attr, caller, directory)
         inode, timeouts, attr = self.entry(tree, attr)
         if tree.has_values:
             self.secret_names.keep(inode, place)
@@ -111,19 +122,17 @@ class Lookups:
         return inode, *self.for_kernel(tree, inode, timeouts, attr, thread)
 
     async def _found(
-        self, tree: Tree, place: Name, attr: Attr, caller: Caller | None, directory: Entry | None, moves: int
+        self, tree: Tree, place: Name, attr: Attr, caller: Caller | None, directory: _KnownDirectory | None
     ) -> tuple[int, CacheTimeouts, Attr]:
-        """Checks and records an entry of a tree that checks paths. `directory` is the one that the kernel had
-        under this name when the LOOKUP began, and `moves` counts its renames until then.
-        """
+        """Checks and records an entry of a tree that checks paths."""
         parent, name = place
         thread = caller.pid if caller else 0
         inode = self.inodes.inode_of(tree, attr.ino)
         if directory:
             # This kernel has renamed the directory meanwhile, or its RENAME is applied and not yet answered.
-            is_exchanged = directory.renaming is not None and directory.inode != inode
-            if directory.moves != moves or is_exchanged:
-                moved = await self._revalidated(tree, directory, moves)
+            is_exchanged = directory.entry.renaming is not None and directory.entry.inode != inode
+            if directory.has_moved or is_exchanged:
+                moved = await self._revalidated(tree, directory)
                 return moved or await self.lookup(parent, name, caller)
         if stat.S_ISDIR(attr.mode) and self.names.invalidate_former(place, inode):
             # The directory has moved here from another parent. If the kernel still has the former entry after
@@ -153,15 +162,15 @@ class Lookups:
         return inode, *self.for_kernel(tree, inode, timeouts, attr, thread)
 
     async def _not_found(
-        self, tree: Tree, place: Name, caller: Caller | None, directory: Entry | None, moves: int
+        self, tree: Tree, place: Name, caller: Caller | None, directory: _KnownDirectory | None
     ) -> tuple[int, CacheTimeouts, Attr] | None:
         """Returns the reply for a name that its tree lacks, or None for ENOENT. Raises Stale if the walk has
-        come through a replaced directory (scenario `absent_name`). The arguments are those of `_found`.
+        come through a replaced directory (scenario `absent_name`).
         """
         if place == (ROOT_INODE, SNAPSHOTS_NAME) and tree is not self.inodes.root_tree:
             with suppress(errors.NotFound):  # the mount of a subtree has its snapshots at the top too
                 return self.entry(*await self.inodes.snapshots_of_subtree())
-        if directory is not None and (moved := await self._revalidated(tree, directory, moves)):
+        if directory is not None and (moved := await self._revalidated(tree, directory)):
             return moved
         if self.coherence.timeouts(tree).negative_timeout_s:
             self.names.absent(place)
@@ -183,18 +192,18 @@ class Lookups:
         return inode, UNCACHED, attr
 
     async def _revalidated(
-        self, tree: Tree, directory: Entry, moves: int
+        self, tree: Tree, directory: _KnownDirectory
     ) -> tuple[int, CacheTimeouts, Attr] | None:
         """Returns the directory if this kernel has moved it during a LOOKUP of its name. The rename holds the
         parent's lock, so that LOOKUP revalidates the entry. Any other reply would detach the mounts in it.
         """
-        if directory.renaming is not None:
-            await directory.renaming.wait()
-        if directory.moves != moves:
+        if directory.entry.renaming is not None:
+            await directory.entry.renaming.wait()
+        if directory.has_moved:
             with suppress(errors.NotFound, errors.Stale):
-                attr = await tree.getattr(self.inodes.locate(directory.inode)[1])
+                attr = await tree.getattr(self.inodes.locate(directory.entry.inode)[1])
                 inode, timeouts, _ = self.entry(tree, attr)
-                is_cached = self.names.is_cached(self.names.directories.get(inode, directory.name))
+                is_cached = self.names.is_cached(self.names.directories.get(inode, directory.entry.name))
                 return inode, timeouts._replace(attr_timeout_s=0.0) if is_cached else UNCACHED, attr
         return None
 
