@@ -25,7 +25,6 @@ from aspenfs.host import conditions
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import ACL_ANSWERS_S
 from aspenfs.seams import PeerRequests
-from aspenfs.state_machine.levels import CLUSTER_ACL
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import absent, put
 from aspenfs.vfs.acl import ENFORCED_KEY
@@ -40,8 +39,7 @@ _RECORD_AGAIN_S: Final = 1.0
 class ClusterAcl:
     """The cluster-wide `acl` setting. Call `decide` before mounting, then start `run` as a task.
 
-    `has_outdated` returns whether any member runs a release that does not support the row. `is_down` returns
-    whether a connection to a member has failed and nothing indicates that the member is running.
+    `is_down` returns whether a connection to a member has failed and nothing indicates that the member runs.
     """
 
     def __init__(
@@ -49,13 +47,11 @@ class ClusterAcl:
         options: MountOptions,
         store: Store,
         peers: PeerRequests,
-        has_outdated: Callable[[], bool],
         is_down: Callable[[int], bool],
     ) -> None:
         self._options = options
         self._store = store
         self._peers = peers
-        self._has_outdated = has_outdated
         self._is_down = is_down
         self._is_decided = False
         self.is_on = bool(options.acl)
@@ -67,12 +63,11 @@ class ClusterAcl:
             return self._store.get(ENFORCED_KEY) is not None
         return False
 
-    async def decide(self, others: Collection[int], *, may_raise_level: bool, is_new: bool = False) -> None:
+    async def decide(self, others: Collection[int], *, is_new: bool = False) -> None:
         """Sets `is_on` from the mount option or, if none was given, from the cluster's setting.
 
-        `others` are the ids of the other members. With `may_raise_level`, a single node raises the feature
-        level to write the row now, which rules out a downgrade. If the cluster `is_new`, ACLs are on by
-        default: turning them on later would take a new mount on every member.
+        `others` are the ids of the other members. If the cluster `is_new`, ACLs are on by default:
+        turning them on later would take a new mount on every member.
         """
         if self._options.acl is None and is_new:
             self.is_on = True
@@ -82,7 +77,7 @@ class ClusterAcl:
             self.is_on = self.is_recorded or await self._ask(others) or self.is_recorded
             if self.is_on:
                 log.info("acl is on, as in the whole cluster")
-        elif self.is_on and not others and (may_raise_level or self._store.level >= CLUSTER_ACL):
+        elif self.is_on and not others:
             await self._record()
         self._is_decided = True
 
@@ -92,9 +87,9 @@ class ClusterAcl:
         self._is_decided = True
 
     async def run(self) -> None:
-        """Writes the row `c/acl`, if ACLs are on, as soon as the cluster's feature level allows it."""
+        """Writes the row `c/acl`, if ACLs are on, as soon as there is a quorum."""
         while self.is_on and not self.is_recorded:
-            if self._store.level < CLUSTER_ACL or not await self._record():
+            if not await self._record():
                 await trio.sleep(_RECORD_AGAIN_S)
 
     def problem(self, node_name: Callable[[], str]) -> ClusterProblem | None:
@@ -111,7 +106,6 @@ class ClusterAcl:
     async def _record(self) -> bool:
         """Tries to write the row `c/acl`, and returns whether that has worked."""
         try:
-            await self._store.require_level(CLUSTER_ACL)
             result = await self._store.txn([absent(ENFORCED_KEY)], [put(ENFORCED_KEY, b"")])
             await self._store.committed(result.revision)
         except errors.AspenError as error:
@@ -120,7 +114,7 @@ class ClusterAcl:
         return self.is_recorded
 
     async def _answer(self, sender: Any, body: Any) -> bool:
-        return self.is_recorded or (self.is_on and not self._has_outdated())
+        return self.is_recorded or self.is_on
 
     async def _ask(self, others: Collection[int]) -> bool:
         """Returns whether another member reports that ACLs are on. Waits for a majority, at most

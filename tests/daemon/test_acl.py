@@ -10,7 +10,6 @@ from aspenfs import errors
 from aspenfs.daemon.acl import ClusterAcl
 from aspenfs.daemon.mount_options import parse_mount
 from aspenfs.limits import ACL_ANSWERS_S
-from aspenfs.state_machine.levels import CLUSTER_ACL
 from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
 
@@ -20,10 +19,10 @@ OPTIONS = parse_mount("demo", "/mnt/aspen", [], environ={}, uid=0)
 class Member:
     """A node with a store of its own. `others`: by id, a member or the error that a request to it raises."""
 
-    def __init__(self, acl=None, store=None, others=None, *, has_outdated=False, down=(), **fields):
+    def __init__(self, acl=None, store=None, others=None, *, down=(), **fields):
         self.store, self.others = store or MemoryStore(FakeClock(), FakeEntropy(), trio.Event), others or {}
         options = replace(OPTIONS, acl=acl, **fields)
-        self.acl = ClusterAcl(options, self.store, self, lambda: has_outdated, lambda node: node in down)
+        self.acl = ClusterAcl(options, self.store, self, lambda node: node in down)
 
     def handle(self, kind, handler):
         self.answer = handler
@@ -33,8 +32,8 @@ class Member:
             raise self.others[to]
         return await self.others[to].answer(0, body)
 
-    async def mounted(self, *, may_raise_level=True):
-        await self.acl.decide(self.others, may_raise_level=may_raise_level)
+    async def mounted(self):
+        await self.acl.decide(self.others)
         return self
 
 
@@ -47,7 +46,6 @@ def test_the_first_mount_with_acl_turns_it_on_for_later_ones_and_running_ones_ar
         running = await Member().mounted()
         assert running.acl.problem(lambda: "b") is None
         await Member(True, running.store).mounted()
-        assert running.store.level == CLUSTER_ACL
         assert "/mnt/aspen on b is mounted without acl" in running.acl.problem(lambda: "b").cause
         later = await Member(None, running.store).mounted()
         assert (later.acl.is_on, later.acl.problem(str)) == (True, None)
@@ -66,24 +64,10 @@ def test_a_member_without_a_mount_is_not_told_to_mount_again():
     run(main)
 
 
-def test_the_option_acl_is_recorded_only_when_the_level_has_risen():
+def test_a_node_that_lacks_the_row_asks_the_others():
     async def main():
-        node = await Member(True).mounted(may_raise_level=False)
-        with trio.move_on_after(100):
-            await node.acl.run()
-        assert (node.store.level, node.acl.is_recorded) == (1, False)
-        await node.store.require_level(CLUSTER_ACL)
-        await node.acl.run()
-        assert node.acl.is_recorded
-
-    run(main)
-
-
-@pytest.mark.parametrize("has_outdated", [False, True])
-def test_a_node_that_lacks_the_row_asks_the_others(has_outdated):
-    async def main():
-        others = {1: errors.PeerUnreachable("silent"), 2: Member(True, has_outdated=has_outdated)}
-        assert (await Member(others=others).mounted()).acl.is_on == (not has_outdated)
+        others = {1: errors.PeerUnreachable("silent"), 2: Member(True)}
+        assert (await Member(others=others).mounted()).acl.is_on
         assert trio.current_time() == 0
 
     run(main)
