@@ -86,6 +86,7 @@ def test_a_shell_reports_an_append_that_is_not_stored(mount, kind, texts, reason
 
 def test_a_rule_may_come_in_any_order_and_any_pieces(mount):
     path, _ = new_file(mount, "policy")
+    path.write_text('readers = ["zoë"]\n')
     text = '[[rules]]\r\nreviewers = [\n"zoë", # it\'s her\n]\napprovals = 10\nrefs = """refs/tags/*"""'
     append_bytewise(path, text)
     assert appends("bash", path, RULE, "approvals = 2\n")

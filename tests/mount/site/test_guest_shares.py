@@ -216,3 +216,45 @@ def test_a_reporting_guest_reports_checks_and_does_not_push(team, tmp_path):
     assert not is_offered(guest, "tested", "receive-pack")
     team.call("forge.set", name="tested", reporters=[])
     assert "tested" not in policy_of(team, "tester")
+
+
+def test_a_line_that_is_left_in_a_guests_policy_allows_nothing_without_a_role_by_name(team):
+    owner = add(team, "una")
+    assert call(owner, "forge/create", name="una/app").ok
+    guest = invite(team, "lev", "--write", "una/app", "--group", "helpers")
+    assert is_offered(guest, "una/app", "receive-pack")
+    assert call(owner, "forge/set", name="una/app", readers=["lev"], writers=["@helpers"]).ok
+    assert is_offered(guest, "una/app")
+    assert not is_offered(guest, "una/app", "receive-pack")
+    assert call(owner, "forge/delete", name="una/app").ok
+    assert call(owner, "forge/create", name="una/app", writers=["@helpers"]).ok
+    assert '"forge/una/app"' in policy_of(team, "lev")  # which its admin may not write
+    assert not is_offered(guest, "una/app")
+    assert call(owner, "forge/set", name="una/app", readers=["anonymous"]).ok
+    assert not call(guest, "tracker/open", name="una/app", title="a").ok
+
+    # An administrator can still share a repository with a whole group, by that group's policy.
+    team.call("forge.create", name="common", writers=["@helpers"])
+    team.write("sys/policies/acl/helpers", policy='path "forge/common" { capabilities = ["read", "update"] }')
+    team.write("identity/group/name/helpers", policies=["helpers"])
+    assert is_offered(guest, "common", "receive-pack")
+
+
+def test_a_guests_group_makes_their_approval_count_only_as_a_rules_reviewer(team, tmp_path):
+    rules = [{"refs": "refs/heads/main", "approvals": 1}]
+    team.call("forge.create", name="audited", writers=["@auditors"], rules=rules)
+    guest = invite(team, "ida", "--read", "audited", "--group", "auditors")
+    git(tmp_path, "init", "-q")
+    for ref in ("refs/heads/main", "refs/for/main"):
+        git(tmp_path, "commit", "-qm", ref, "--allow-empty")
+        git(tmp_path, "push", "-q", team.mount.mountpoint / "forge/audited.git", f"HEAD:{ref}")
+    head = git(tmp_path, "rev-parse", "HEAD").strip()
+
+    def approval_counts():
+        assert call(guest, "tracker/review", name="audited", number=1, verdict="approve", head=head).ok
+        shown = call(guest, "tracker/show", name="audited", number=1, kind="patch").json()["result"]
+        return shown["reviews"][0]["counts"]
+
+    assert not approval_counts()
+    team.call("forge.set", name="audited", protect=["main"], reviewers=["@auditors"])
+    assert approval_counts()

@@ -39,6 +39,7 @@ class Principal(NamedTuple):
     ids: frozenset[str] = frozenset()  # of its entity and its groups
     former_names: FormerNames | None = None
     is_guest: bool = False
+    guest_shares: frozenset[str] = frozenset()  # the repositories in a guest's own, unedited policy
 
     def is_called(self, name: str) -> bool:
         """Whether an entry of a list of people denotes the user."""

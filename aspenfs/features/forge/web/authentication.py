@@ -94,7 +94,13 @@ class Visitor:
     def may_author(self, repository: Repository) -> bool:
         """Returns whether the client has the name and the policies that `author` requires."""
         may_update = self.allows(SecretsOperation.UPDATE, _path(repository))
-        return self.is_named and (may_update or self._may_comment_as_guest(repository))
+        may_comment = may_update or self._may_comment_as_guest(repository)
+        return self.is_named and may_comment and not self._is_unshared(repository)
+
+    def _is_unshared(self, repository: Repository) -> bool:
+        """Whether this guest has lost their role, by somebody who could not change their policy."""
+        settings = repository.settings
+        return settings.name in self.who.guest_shares and not settings.may_read_by_role(self.who)
 
     def _may_comment_as_guest(self, repository: Repository) -> bool:
         """Whether a repository is shared with this guest, and their token is not one for reading alone."""
@@ -185,6 +191,8 @@ class Visitor:
 
         Otherwise one person could open a patch with one token and approve it with another.
         """
+        if self._is_unshared(repository):
+            raise errors.NotPermitted(f"{repository.settings.name} is no longer shared with {self.who.name}")
         who = self.who if self._may_comment_as_guest(repository) else self.changer(repository)
         if not self.is_named:
             raise errors.NotPermitted(
@@ -348,16 +356,24 @@ async def admitted(service: ForgeService, authorizer: Authorizer, accessor: str)
         if makes_administrators(rules):
             groups.append(ADMINISTRATOR)
     names = holder.names.union(["*"], groups)
-    is_guest = bool(guests.own_policy(person, service.forge.former_names))
+    guest_policy = guests.own_policy(person, service.forge.former_names)
+    is_guest = bool(guest_policy)
     who = holder._replace(
         uid=NO_UID,
         names=names - {"*"} if is_guest else names,
         is_guest=is_guest,
+        guest_shares=await _shared_by(service, guest_policy) if is_guest else frozenset(),
         host=host,
         token=accessor,
         former_names=service.people.former_names,
     )
     return Visitor(service, who._replace(subject=authorizer.subject), authorizer)
+
+
+async def _shared_by(service: ForgeService, guest_policy: str) -> frozenset[str]:
+    """Returns the repositories in a guest's own policy, or none if it was edited or deleted."""
+    text = await service.secrets.opened().policies.text(guest_policy)
+    return frozenset(share.repository for share in guests.shares_in(text or "") or ())
 
 
 async def may_read_repository(service: ForgeService, authorizer: Authorizer, name: str) -> bool:
