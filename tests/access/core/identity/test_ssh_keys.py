@@ -68,7 +68,10 @@ def test_a_key_leads_to_one_person_with_their_groups_and_policies():
         at, key, owners = await Place().start(), read_key(new_key(), 0), []
         ann, bob = await at.entity("ann"), await at.entity("bob")
         await at.group("team", member_entity_ids=[ann, bob], policies="a")
-        forge, personal = SimpleNamespace(store=at.store, host=str), at.core.opened().personal
+        forge, personal = (
+            SimpleNamespace(store=at.store, host=str, former_names=at.people.former_names),
+            at.core.opened().personal,
+        )
         service = SimpleNamespace(forge=forge, people=at.people, secrets=at.core)
 
         async def add(entity):
