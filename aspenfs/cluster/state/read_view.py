@@ -27,7 +27,7 @@ from aspenfs.state_machine.types import Record
 # The meta values that `StateDb.apply` stores beside the applied index (docs/dev/design/storage.md).
 TERM: Final = "term"  # of the entry at the applied index, 8 bytes, big-endian
 CONFIGURATION: Final = "configuration"  # as of the applied index
-SEALS_FROM: Final = "seals-from"  # wall clock in ns from which a node alone writes checksums
+SEALS_FROM: Final = "seals-from"  # earlier releases have stored it, and nothing reads it
 MAP_BYTES_MIN: Final = 1 << 30
 DISK_ERRORS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT)
 ADVICE: Final = (
