@@ -60,6 +60,7 @@ class SimTopicNode(ProcessStore):
     """
 
     alone = False
+    is_only_member = False
     headroom = NoHeadroom()
 
     def __init__(self, nodes: SimTopicNodes, process: SimProcess) -> None:

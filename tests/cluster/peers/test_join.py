@@ -14,6 +14,7 @@ from aspenfs.cluster.peers.admission import JoinRateLimiter
 from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.host import identity
 from aspenfs.limits import JOIN_FAILURES_MAX, MEMBERS_MAX
+from aspenfs.state_machine import levels
 from tests.cluster.peers.clusters import Row, running_cluster
 from tests.support.cluster.nodes import ENTROPY, in_trio_without_leaks
 from tests.support.state_machine.subject import FakeClock
@@ -422,7 +423,7 @@ async def test_a_former_leader_admits_no_candidate_that_is_passed_on(tmp_path: P
     async with running_cluster(tmp_path) as running:
         first = await running.found()
         running.cluster.leader = 2
-        candidate = (b"", b"", bytes(identity.LOG_ID_BYTES), "new", ("127.0.0.1:1",), True)
+        candidate = (b"", b"", bytes(identity.LOG_ID_BYTES), "new", ("127.0.0.1:1",), True, levels.KNOWN)
         with pytest.raises(errors.NotLeader) as caught:
             await first.network.handlers[admission.JOIN](2, candidate)
         assert caught.value.leader == 2
