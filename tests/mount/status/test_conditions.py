@@ -175,6 +175,7 @@ def job_never_succeeds(site, volume):
 def mirror_is_gone(site, volume):
     site.there.run("git", "init", "--bare", f"{volume}/copy")
     site.there.aspen("forge", "mirror", PRIVATE, f"{volume}/copy", "--yes")
+    site.there.aspen("forge", "set", PRIVATE, "--reader", "*")  # the stranger has no policy for it
     (volume / "copy").rename(volume / "gone")
     site.there.refused("forge", "mirror", PRIVATE)
     commands = yield
