@@ -147,6 +147,8 @@ class Services:
         self.start("files", "python3", "-m", "http.server", "-b127.0.0.1", "-d/mnt/aspen/kv/web", "8001")
         self.start("proxy", *TRAEFIK.split())
         box.sh(f"{CURL} --fail --retry 60 --retry-delay 1 --retry-all-errors {URLS['traefik']}")
+        # The page's own answer ends in a newline, which would count as a failed request.
+        box.sh(f"until {CURL} {URLS['nginx']} | grep -q v1; do sleep 0.5; done")
         assert wait_for(
             lambda: "ready" in self.log("watchdog") and "ready" in self.log("chokidar"), ARRIVAL_S
         )
