@@ -5,6 +5,7 @@ import os
 import re
 import select
 import signal
+import socket
 import subprocess
 import sys
 from contextlib import suppress
@@ -17,7 +18,9 @@ import trio
 import trio.testing
 
 from aspenfs import errors
+from aspenfs.access.core.seal.keyring import KEY_BYTES, SALT_BYTES
 from aspenfs.access.service.keyholder.client import BATCH_KEYS_MAX, KeyProcess
+from aspenfs.access.service.keyholder.frames import Descriptor
 from aspenfs.host import linux
 from tests.support.waiting import DEADLINE_S
 
@@ -49,6 +52,39 @@ def test_its_memory_is_never_on_a_disk() -> None:
         await keys.end()
 
     trio.run(main)
+
+
+def writable_mappings(pid: int) -> list[tuple[bytes, bool]]:
+    """Returns the content of each writable mapping of a process, and whether it is locked."""
+    found = re.findall(r"^(\w+)-(\w+) rw.*?^VmFlags:(.*?)$", shown(pid, "smaps"), re.MULTILINE | re.DOTALL)
+    with open(f"/proc/{pid}/mem", "rb") as memory:
+        return [
+            (os.pread(memory.fileno(), int(end, 16) - int(start, 16), int(start, 16)), "lo" in flags.split())
+            for start, end, flags in found
+        ]
+
+
+@pytest.mark.needs("root", "tracing")
+def test_its_keys_lie_in_locked_memory_also_after_it_has_grown() -> None:
+    async def main() -> None:
+        keys, pid = await founded()
+        await keys.ask("derive", [(keys.term, bytes(SALT_BYTES))] * 50_000)  # which needs new mappings
+        theirs, ours = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with theirs, ours:
+            await keys.ask("hand_over", Descriptor(theirs.fileno()))
+            root_key = ours.recv(1 + KEY_BYTES)[1:]
+        mappings = writable_mappings(pid)
+        await keys.end()
+        assert {is_locked for content, is_locked in mappings if root_key in content} == {True}
+        assert all(is_locked for _, is_locked in mappings)
+
+    trio.run(main)
+
+
+def test_it_loads_neither_the_router_nor_the_store() -> None:
+    script = "import sys, aspenfs.access.service.keyholder.process; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", script], cwd=ROOT, text=True).split()
+    assert not {"aspenfs.access.core.router", "aspenfs.state_machine.store", "trio"} & set(modules)
 
 
 # Run as a user without privileges: root may read everything.
