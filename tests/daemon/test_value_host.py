@@ -6,6 +6,7 @@ import trio.testing
 
 from aspenfs.daemon.tasks import BackgroundTasks
 from aspenfs.daemon.value_host import ServingClock
+from aspenfs.host.shared_timer import SharedTimer
 
 
 @pytest.mark.parametrize(
@@ -16,6 +17,7 @@ def test_only_time_in_which_the_daemon_answers_counts(how, seconds, counted_s):
     time = trio.testing.MockClock(autojump_threshold=0)
 
     async def main():
+        SharedTimer().start()
         tasks = BackgroundTasks()
         async with trio.open_nursery() as nursery:
             await nursery.start(tasks.run)
