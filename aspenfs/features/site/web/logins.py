@@ -99,10 +99,19 @@ class PageLogins:
         return token_in(await self._request(visit, SecretsOperation.READ, f"{mount}/oidc/callback", data))
 
     async def revoke(self, visit: Visit, token: str) -> None:
-        """Revokes the token of a login, if its policies allow that and this node can."""
-        caller = CallerCredentials(token, remote=visit.peer.remote)
-        with suppress(errors.AspenError):
-            await self._secrets.request(caller, SecretsOperation.UPDATE, "auth/token/revoke-self", {})
+        """Revokes the token of a login, whatever its policies, and also that of a suspended person.
+
+        Raises Sealed or a ClusterError if the token stays valid.
+        """
+        await self._secrets.store.barrier()
+        tokens = self._secrets.opened().tokens
+        stored = await tokens.rows.find(token)
+        if (
+            stored is None or not stored.token.accessor
+        ):  # it has ended, or is a batch token, which is not stored
+            return
+        with suppress(errors.AccessDenied):  # it has ended meanwhile
+            await self._secrets.revoke_own(await tokens.identity_of(stored.token, token, visit.peer.remote))
 
     async def _request(self, visit: Visit, verb: SecretsOperation, below: str, data: JSON) -> SecretsResponse:
         caller = CallerCredentials(remote=visit.peer.remote, user_agent=visit.user_agent)

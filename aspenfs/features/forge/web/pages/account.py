@@ -49,6 +49,11 @@ def words_in(text: str) -> list[str]:
     return list(dict.fromkeys(re.findall(r"[^\s,]+", text)))
 
 
+def adds_credential(visit: Visit) -> bool:
+    """Whether the form adds an SSH key or a token, which would outlast the session and a new password."""
+    return visit.form.get("action") in ("add-key", "create-token")
+
+
 async def answer(visit: Visit, visitor: Visitor) -> WebPage | Response:
     if visit.path != b"account":
         raise no_page()
@@ -91,6 +96,7 @@ async def _page(visit: Visit, requester: Requester, new_token: str = "") -> WebP
     values["devices"] = await requester.service.secrets.opened().logins.sign_ins.devices(values["rows"])
     address = await requester.service.secrets.login_address(visit.origin)
     values["install"] = address.installing_command(*_login_options(account["password_logins"]))
+    values["is_recent"] = visit.is_recent
     values["password_chars_min"] = accounts.PASSWORD_CHARS_MIN
     return WebPage("account.html", values, script=COPY_SCRIPT)
 

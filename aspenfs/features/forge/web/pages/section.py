@@ -70,7 +70,7 @@ def add_to(site: Site, service: ForgeService) -> None:
     site.add(
         SiteSection("waiting", "For me", package, for_me, shows=lambda who: who.may_reach("forge"), rank=20)
     )
-    site.add(SiteSection("account", "", package, partial(_account, service)))
+    site.add(SiteSection("account", "", package, partial(_account, site, service)))
     site.other_pages = partial(_answer_short_url, service)
     site.start.panels["repositories"] = partial(_start, service)
 
@@ -95,8 +95,11 @@ async def _start(service: ForgeService, visit: Visit, authorizer: Authorizer) ->
     )
 
 
-async def _account(service: ForgeService, visit: Visit) -> WebPage | Response:
-    return await account.answer(visit, await _identify(service, visit))
+async def _account(site: Site, service: ForgeService, visit: Visit) -> WebPage | Response:
+    visitor = await _identify(service, visit)
+    if visit.token and account.adds_credential(visit) and not visit.is_recent:
+        return await site.sign_in_again(visit)
+    return await account.answer(visit, visitor)
 
 
 async def _waiting(service: ForgeService, visit: Visit) -> WebPage:
