@@ -14,7 +14,7 @@ import click
 from aspenfs.console.amounts import Duration
 from aspenfs.console.output import local_time
 from aspenfs.durations import parse_duration_s
-from aspenfs.host.times import parse_start_ns, parse_time_ns
+from aspenfs.host.times import parse_end_ns, parse_start_ns, parse_time_ns
 
 _SECOND_NS: Final = 10**9
 _MILLISECOND_NS: Final = 10**6
@@ -31,6 +31,7 @@ class Edge(Enum):
     SINCE = auto()  # the first of its second; `today` and `yesterday` begin at midnight
     BEFORE = auto()  # the first of its second
     THROUGH = auto()  # the last of its second
+    UNTIL = auto()  # the last of its second, or of its day if it has no time
 
 
 class Moment(click.ParamType[int]):
@@ -57,7 +58,7 @@ class Moment(click.ParamType[int]):
         is_age = parse_duration_s(text.lower()) is not None or _DOUBTFUL_AGE.search(text)
         if self._ages is not None and is_age:
             return now_ns - self._ages.convert(text, param, ctx) * _MILLISECOND_NS
-        parse = parse_start_ns if self._edge is Edge.SINCE else parse_time_ns
+        parse = {Edge.SINCE: parse_start_ns, Edge.UNTIL: parse_end_ns}.get(self._edge, parse_time_ns)
         time_ns = parse(_FRACTION.sub("", text).removeprefix("@"), now_ns)
         if time_ns is None:
             self.fail(f"{text!r} is not a time like {_EXAMPLES}; an age needs a unit", param, ctx)
@@ -66,7 +67,7 @@ class Moment(click.ParamType[int]):
             self.fail(f"{local_time(second_ns, zone=True)} is in the future", param, ctx)
         if fraction := _FRACTION.search(text):
             return second_ns + int(fraction[1][:9].ljust(9, "0"))
-        return time_ns if self._edge is Edge.THROUGH else second_ns
+        return time_ns if self._edge in (Edge.THROUGH, Edge.UNTIL) else second_ns
 
 
 class Age(Moment):

@@ -71,6 +71,7 @@ def test_a_flag_of_another_program_is_refused_and_not_dropped(command, flags, tm
         (Edge.BEFORE, "2026-03-01T15:00:00+01:00", 0),
         (Edge.THROUGH, "2026-03-01T14:00Z", 10**9 - 1),
         (Edge.THROUGH, "2026-03-01T14:00:00.25Z", 250_000_000),
+        (Edge.UNTIL, "2026-03-01T14:00Z", 10**9 - 1),
         (Edge.SINCE, "@1772373600.5", 500_000_000),
     ],
 )

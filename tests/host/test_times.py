@@ -1,12 +1,12 @@
 """The times of `@TIME`, judged by date(1) where it reads them too."""
 
 import subprocess
-from datetime import datetime
+from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
 import pytest
 
-from aspenfs.host.times import parse_start_ns, parse_time_ns
+from aspenfs.host.times import parse_end_ns, parse_start_ns, parse_time_ns
 
 ZONE = ZoneInfo("Europe/Berlin")
 NOW = datetime(2026, 10, 26, 16, 45, 10, tzinfo=ZONE)  # the Monday after the end of summer time
@@ -93,3 +93,10 @@ def test_other_text_is_no_time(text):
 )
 def test_a_day_as_the_start_of_a_period_is_its_midnight(text, start):
     assert parse_start_ns(text, int(NOW.timestamp()) * 10**9, ZONE) == parsed(start) * 10**9
+
+
+@pytest.mark.parametrize("day", ["2026-03-01", "today", "Yesterday", "friday", "last fri"])
+def test_a_period_includes_the_day_with_which_it_ends(day):
+    now_ns = int(NOW.timestamp()) * 10**9
+    assert parse_end_ns(day, now_ns, UTC) == parse_start_ns(day, now_ns, UTC) + 86_400 * 10**9 - 1
+    assert parse_end_ns(f"{day} 9:00", now_ns, ZONE) == parse_time_ns(f"{day} 9:00", now_ns, ZONE)

@@ -148,3 +148,14 @@ def test_a_large_cluster_is_examined_in_part_and_policies_lead_to_a_repository(t
     assert (page.texts("#repositories//strong"), page.texts("#waiting//li//a")) == (["zoo"], ["For @guest"])
     assert "More may wait" in page.text("#waiting")
     assert len(team.admin.get("/").all("#repositories//li")) == 10
+
+
+def test_the_filters_of_changes_take_what_the_list_shows(team):
+    team.sh("aspen kv put filtered value")
+    page = team.admin.get("/changes?path=kv/filtered")
+    day, writer = page.text("#changes/li/span/time").split()[0], page.text("#changes/li/strong")
+    assert " on " in writer
+    for wanted in ({"by": writer}, {"since": day, "until": day}, {"until": day}):
+        assert "kv/filtered" in team.admin.get("/changes", params=wanted).text("#changes")
+    assert "No changes" in team.admin.get("/changes?until=2020-01-31").text()
+    assert "kv/filtered" in team.sh(f"TZ=UTC aspen changes --until {day} --by '{writer}'")

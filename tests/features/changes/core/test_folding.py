@@ -1,5 +1,7 @@
 """Folding must neither hide a change, nor offer a command that undoes another writer's."""
 
+import pytest
+
 from aspenfs.features.changes.core.folding import folded
 from aspenfs.features.changes.core.lines import as_json
 from aspenfs.state_machine.attribution import Writer
@@ -15,13 +17,33 @@ def lines(*acts):
     return [(one["writer"]["label"], one["undo"]) for one in map(as_json, folded(changes))]
 
 
-def test_a_heartbeat_does_not_swallow_another_writer():
-    beats = ["app changed k"] * 3
-    assert lines(*beats, "ann changed k", *beats) == [
-        ("ann", "aspen kv rollback --undo 4 k"),
-        ("app", None),
-        ("app", "aspen kv rollback --undo 7 k"),
+def test_a_burst_ends_at_another_writers_change():
+    beats = ["app changed k"] * 5
+    undone = [undo.split()[-2] for _, undo in lines(*beats, "ann changed k", *beats)]
+    assert undone == ["1-4", "5", "6", "7-10", "11"]
+
+
+@pytest.mark.parametrize(
+    ("times_s", "counts"),
+    [
+        ([0, 240, 480, 720, 960, 1200], [1] * 6),  # a person, however regular
+        ([at**2 * 5 for at in range(25)], [1] * 25),
+        ([0, 1, 2, 3, 4, 5, 65], [5, 1, 1]),  # a burst, and then an edit
+        ([*range(0, 1800, 60), 1761], [29, 1, 1]),  # a heartbeat, and then an edit
+    ],
+)
+def test_only_a_programs_changes_are_folded(times_s, counts):
+    ann = Writer(person="ann")
+    changes = [
+        Change(KEY, b"k", "changed", time_s * 10**9, ann, at, at) for at, time_s in enumerate(times_s, 1)
     ]
+    assert [line.times for line in folded(changes)] == counts
+
+
+def test_a_folders_removal_ends_at_another_writers_write_in_that_folder():
+    acts = ["ann deleted d/e/a", "app changed d/beat", "ann deleted d/e/b", "bob created d/e/c"]
+    undone = [undo.split()[-2] for _, undo in lines(*acts, "ann deleted d/e/d")]
+    assert undone == ["2", "1-3", "4", "5"]
 
 
 def test_a_folders_removal_ends_at_another_writers_deletion():
