@@ -16,7 +16,7 @@ from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.limits import MIB
 from tests.support.cluster.nodes import in_trio_without_leaks
 from tests.support.forge.forges import Bytes, filled, forge, history
-from tests.support.forge.gits import git, make
+from tests.support.forge.gits import commit, git, make
 from tests.support.forge.packs import commit_of
 from tests.support.forge.teams import ADMIN, Team, in_team
 
@@ -90,9 +90,25 @@ async def test_revisions_and_logs_are_those_of_git(tmp_path: Path) -> None:
     head = await shown.commit(ids[6])
     log = await shown.log(head, 5, skip=1)
     assert [one.id.decode() for one in log] == git(work, "rev-list", "-5", "--skip=1", "c6").split()
-    assert [one.id for one in await shown.log(head, 5, path=b"f1")] == [ids[1]]
-    assert await shown.log(head, 5, path=b":(glob)f*") == []
+    assert [one.id for one, _ in await shown.log_of_path(head, b"f1", 5)] == [ids[1]]
+    assert await shown.log_of_path(head, b":(glob)f*", 5) == []
     assert await shown.blame(head, b"f1") == [(ids[1], b"1")]
+
+
+@in_trio_without_leaks
+async def test_the_log_of_a_file_follows_its_renames_on_every_page(tmp_path: Path) -> None:
+    work = make(tmp_path / "work")
+    for name, next_name in ("ab", "bc"):
+        for count in (20, 21):
+            commit(work, name, "a line\n" * count + name)
+        git(work, "mv", name, next_name)
+        git(work, "commit", "-m", "Rename")
+    expected = git(work, "log", "--follow", "--format=%H", "--name-only", "c").split()
+    shown = GitHistory(await filled(forge(), work), RepositoryCache(tmp_path))
+    head = await shown.commit(expected[0].encode())
+    for limit in (1, 2, 7):
+        pages = [await shown.log_of_path(head, b"c", limit, skip=skip) for skip in range(0, 7, limit)]
+        assert [word.decode() for page in pages for one, path in page for word in (one.id, path)] == expected
 
 
 @in_trio_without_leaks
@@ -133,7 +149,7 @@ async def test_names_that_lead_to_no_commit_are_not_found(team: Team, tmp_path: 
     head = await shown.resolve(b"main")
     for path in (b"../config", b"a\0"):
         with pytest.raises(errors.NotFound):
-            await shown.log(head, 1, path=path)
+            await shown.log_of_path(head, path, 1)
     with pytest.raises(errors.IsADirectory):
         await shown.blame(head, b"")
 

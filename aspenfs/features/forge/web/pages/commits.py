@@ -27,8 +27,13 @@ async def log(repository_visit: RepositoryVisit) -> WebPage:
         return unborn
     at = await repository_visit.position()
     page = repository_visit.visit.page_number
-    commits = await repository_visit.history.log(at.commit, ROWS + 1, skip=(page - 1) * ROWS, path=at.path)
-    shown = [summary(logged) for logged in commits[:ROWS]]
+    history = repository_visit.history
+    skip = (page - 1) * ROWS
+    if at.path:
+        commits = await history.log_of_path(at.commit, at.path, ROWS + 1, skip=skip)
+    else:
+        commits = [(logged, b"") for logged in await history.log(at.commit, ROWS + 1, skip=skip)]
+    shown = [summary(logged) | {"path": path} for logged, path in commits[:ROWS]]
     return repository_visit.page(
         "log.html",
         "log",
