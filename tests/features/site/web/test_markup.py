@@ -38,6 +38,9 @@ def test_markdown_has_no_scripts_and_no_pictures_of_other_sites(text: str) -> No
         ("![x](//example.org/b.png)", '<a href="//example.org/b.png" rel="nofollow">x</a>'),
         ("[![x](https://example.org/b.png) #1](#y)", '<a href="#text-y" rel="nofollow">x #1</a>'),
         ("(https://example.org/a).", 'href="https://example.org/a"'),
+        ("(https://example.org/a_(b)).", ">https://example.org/a_(b)</a>)."),
+        ("https://example.org/a#b(), c", ">https://example.org/a#b()</a>, c"),
+        ("[https://example.org/?a[]]", ">https://example.org/?a[]</a>]"),
         ("# Merge\n# Merge", 'id="text-merge-1"'),
         ("|a|\n|-:|", '<th class="right">'),
         ("- [x] done", "☑ done"),
@@ -56,6 +59,22 @@ def test_markdown_has_no_scripts_and_no_pictures_of_other_sites(text: str) -> No
 )
 def test_markdown_is_fitted_to_the_site(text: str, html: str) -> None:
     assert html in rendered(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "html"),
+    [
+        ("[x](docs/b.md#use)", 'href="/tree/docs/b.md#text-use"'),
+        ("![x][1]\n\n[1]: ./b.png", 'src="/raw/b.png"'),
+        ("<img src=b.png>", 'src="/raw/b.png"'),
+        ("[x](/forge/b)", 'href="/forge/b"'),
+        ("[x](../patches/2)", 'href="../patches/2"'),
+        ("[x](#comment-2)", 'href="#comment-2"'),
+        ("[x] #1", 'href="/issues/1"'),
+    ],
+)
+def test_a_relative_address_in_a_comment_means_a_file(text: str, html: str) -> None:
+    assert html in markdown(text, CpuBudget(60), pages="/tree", images="/raw", numbers="/issues/")
 
 
 def test_only_the_harmless_part_of_html_is_kept() -> None:

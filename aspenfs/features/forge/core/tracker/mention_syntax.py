@@ -21,9 +21,10 @@ _FENCE: Final = re.compile(r" {0,3}(`{3,}+(?!.*`)|~{3,})")
 _HEADING: Final = re.compile(r" {0,3}#{1,6}(?: |$)")
 _BACKTICKS: Final = re.compile(r"(\\*+)(`*+)")
 _HTML_CODE: Final = re.compile(r"<!--.*?(?:-->|\Z)|<(code|pre)[\s>].*?(?:</\1>|\Z)", re.S | re.I)
+_EMPHASIS: Final = re.compile(r"(?<![\w@\\])_++\S")  # its beginning, as in _thanks, @ann_
 _URL: Final = re.compile(r"://\S+")
 # Neither ann@example.org, nor the escaped \@ann, nor the package @types/node. A name may be an address.
-_MENTION: Final = re.compile(r"(?<![\w@\\])@(\w[\w.+-]*+(?:@\w[\w.-]*+)?+)(?!/\w)")
+_MENTION: Final = re.compile(r"(?<![\w@\\])_*+@(\w[\w.+-]*+(?:@\w[\w.-]*+)?+)(?!/\w)")
 
 
 class _Line(NamedTuple):
@@ -39,8 +40,9 @@ def mentioned_names(text: str) -> list[str]:
         return []
     prose = "\n".join(map(_without_code_spans, _paragraphs(text)))
     prose = _URL.sub(" ", _HTML_CODE.sub(" ", prose))
-    names = (name.rstrip(".+-").lower() for name in _MENTION.findall(prose))
-    return list(dict.fromkeys(names))[:MENTIONS_MAX]
+    punctuation = ".+-_" if _EMPHASIS.search(prose) else ".+-"
+    names = (name.rstrip(punctuation).lower() for name in _MENTION.findall(prose))
+    return list(dict.fromkeys(filter(None, names)))[:MENTIONS_MAX]
 
 
 def _paragraphs(text: str) -> Iterator[str]:

@@ -13,6 +13,8 @@ MENTIONING = [
     "@bob",
     "Ask @Bob.",
     "(@bob), **@bob**",
+    "_@bob_",
+    "__Thanks, @bob__.",
     "`code` @bob `code`",
     "a ` alone, @bob",
     "\\`@bob`",
@@ -49,6 +51,7 @@ SILENT = [
     "<!-- @bob -->",
     "\\@bob",
     "ann@bob.org",
+    "ann_@bob.org",
     "https://example.org/@bob",
     "@bob/package",
     "@ bob",
@@ -62,10 +65,13 @@ def test_a_name_is_mentioned_only_outside_code_and_addresses(text):
 
 def test_names_keep_their_inner_punctuation_and_are_bounded():
     assert mentioned_names("@a.b-c, @ann@example.org. @x/@y") == ["a.b-c", "ann@example.org", "x", "y"]
+    assert mentioned_names("@a_b and @c_") == ["a_b", "c_"]
     assert len(mentioned_names(" ".join(f"@u{number}" for number in range(99)))) == MENTIONS_MAX
 
 
-@pytest.mark.parametrize("piece", ["`", "` ``", "\\", "> ", "- ", "<code ", "<!--", "@a", "\n", "://", "a"])
+@pytest.mark.parametrize(
+    "piece", ["`", "` ``", "\\", "> ", "- ", "<code ", "<!--", "@a", "\n", "://", "_", "a"]
+)
 def test_the_longest_text_of_one_repeated_piece_is_read(piece):
     assert mentioned_names("@bob ` \n\n" + piece * (TEXT_BYTES_MAX // len(piece)))[0] == "bob"
 
