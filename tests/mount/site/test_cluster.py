@@ -34,7 +34,8 @@ def test_a_session_holds_on_every_node_and_shows_the_health_without_a_majority(t
         answer = curl(one, "/sign-in", "-d", f"token={token}")
         assert "set-cookie: __Host-aspen=" in answer
         assert "; Secure" in answer
-        assert "aspen secrets unseal" in curl(two, "/forge")
+        assert "aspen secrets unseal" in (sealed := curl(two, "/forge"))
+        assert re.findall(r'class="button" href="(.*?)">(.*?)<', sealed) == [("/forge", "Try again")]
         curl(one, "/sign-in", "-d", f"token={made['root_token']}")
         assert sorted(re.findall(r">(sealed|unsealed)<", curl(one, "/cluster"))) == ["sealed", "unsealed"]
         curl(one, "/sign-in", "-d", f"token={token}")

@@ -220,6 +220,7 @@ def test_a_lockout_is_shown_and_ended_by_command_and_by_page(team, aspen):
             log_in(team, "forgetful", "an old password")
         assert log_in(team, "forgetful").status != 200
         assert aspen("account unlock").split() == ["userpass:forgetful"]
+        assert team.admin.get("/people?q=forgetful").text("td[@data-label='Status']") == "locked out"
         unlock(team.admin.get(address_of(team, "forgetful")))
         assert log_in(team, "forgetful").status == 200
         assert "locked out" not in team.admin.get(address_of(team, "forgetful")).text()

@@ -194,7 +194,7 @@ def test_somebody_who_may_only_look_gets_no_credentials_buttons_or_trail(team, b
     browser.follow_administration("People")
     with browser.next_page():
         browser.type("[name=q]", "USERPASS:b" + ENTER)
-    assert browser.text("#people tbody").split() == ["bob", "userpass:bob", "just", "now", "active"]
+    assert browser.text("#people tbody").split() == ["bob", "userpass:bob", "just", "now"]
     browser.follow("bob")
     assert "you need read and sudo on sys/access" in browser.text()
     assert not [word for word in ("Disable", "Revoke", "Audit", "password") if word in browser.text()]

@@ -114,7 +114,8 @@ class SecondFactors:
             signature = await self._sign(challenge, login)
             if hmac.compare_digest(signature.encode(), challenge.signature.encode()):
                 return login
-        raise LoginRefusal("the request for a code is not valid", answer=EXPIRED)
+        refusal = LoginRefusal("the request for a code is not valid", answer=EXPIRED)
+        raise refusal.because(Reason.CHALLENGE_EXPIRED)
 
     async def use(self, login: Login, code: str) -> Login:
         """Uses a code up, and returns the login. Raises LoginRefusal, which counts towards the lockout."""

@@ -99,6 +99,9 @@ def waiting(settings: GlobalOptions, /, user: str | None, as_json: bool) -> None
     if as_json:
         print_json(entries)
         return
+    for entry in entries:
+        if entry["reason"] == "ready":  # it may still have conflicts, which only the patch itself shows
+            entry["reason"] = "passed"
     columns = "reason", "repository", "kind", "number", "title"
     rows = [[safe(str(entry[name])) for name in columns] for entry in entries]
     print_table([name.upper() for name in columns], rows, empty="nothing waits for you")

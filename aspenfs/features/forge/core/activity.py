@@ -68,15 +68,18 @@ def last_push_ns(repository: Repository) -> int:
 
 def of_refs(repository: Repository, updates_max: int) -> list[Activity]:
     """Returns the last change of each branch and tag among the latest updates. One push gives one."""
-    found: dict[bytes, Activity] = {}
+    found = []
+    seen_refs = set()
     times_ns = set()
     for entry in reflog.latest(repository, updates_max):
         ref, old, new = entry.change
-        if ref in found or entry.time_ns in times_ns or not ref.startswith((HEADS, TAGS)):
+        is_superseded = ref in seen_refs  # also by a change that is left out, which may have deleted the ref
+        seen_refs.add(ref)
+        if is_superseded or entry.time_ns in times_ns or not ref.startswith((HEADS, TAGS)):
             continue
         times_ns.add(entry.time_ns)
         action = "pushed" if old else "created"
-        found[ref] = Activity(
+        activity = Activity(
             entry.time_ns,
             entry.user,
             action if new else "deleted",
@@ -85,7 +88,8 @@ def of_refs(repository: Repository, updates_max: int) -> list[Activity]:
             ref.split(b"/", 2)[2].decode(errors="backslashreplace"),
             ref=ref,
         )
-    return list(found.values())
+        found.append(activity)
+    return found
 
 
 def latest_items(repository: Repository, changed: Iterable[int], newest_max: int) -> list[TrackerItem]:

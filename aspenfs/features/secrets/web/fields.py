@@ -54,6 +54,7 @@ class FieldsPage:
             "is_folder": not version and may_list and place.has(f"{place.name}/"),
             "may_read": self._may_read,
             "version": version and self._may_read and (version.number, version.version.created_ns / 1e9),
+            "is_outdated": bool(version and self._may_read and version.number != version.metadata.current),
             "is_destroyed": bool(version and version.version.destroyed),
             "seen": mark_of(version) if self._may_read else "",
             "revealed": {name: self._shown(revealed[name]) for name in page["rows"] if name in revealed},

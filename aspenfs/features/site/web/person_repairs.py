@@ -1,10 +1,15 @@
-"""The parts of a person's page that end a lockout, and remove somebody who was added by mistake."""
+"""The parts of *People* that show what keeps somebody from signing in, end a lockout, and remove somebody
+who was added by mistake.
+"""
 
+from collections.abc import Mapping
 from typing import Final
 from urllib.parse import quote
 
 from starlette.responses import Response
 
+from aspenfs.access.core.identity.rows import IdentitySubject
+from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.access.service import removal
@@ -12,18 +17,41 @@ from aspenfs.features.site.web.person_resets import chosen_login
 from aspenfs.features.site.web.visit import Visit, redirect
 
 ACTIONS: Final = ("unlock", "remove")
+_LOCKED_USERS: Final = "sys/locked-users"
+
+
+async def status(core: AccessCore, authorizer: Authorizer, entity: IdentitySubject) -> str | None:
+    """Returns "active", or why an enabled person cannot sign in; None if the visitor may not learn that."""
+    if not authorizer.may(SecretsOperation.READ, f"identity/entity/id/{entity.id}"):
+        return None
+    passwords = await core.opened().logins.passwords_of(entity)
+    if not passwords:
+        return "active" if entity.aliases else "no login"
+    if not authorizer.may(SecretsOperation.READ, _LOCKED_USERS):
+        return None
+    if await _locked_logins(passwords):
+        return "locked out"
+    for login, users in passwords.items():
+        if await users.has_password(login.rpartition(":")[2]):
+            return "active"
+    return "no password"
+
+
+async def _locked_logins(passwords: Mapping[str, PasswordUsers]) -> list[str]:
+    return [
+        login
+        for login, users in passwords.items()
+        if await users.lockouts.is_locked(login.rpartition(":")[2])
+    ]
 
 
 async def offers(core: AccessCore, authorizer: Authorizer, person: JSON) -> JSON:
     """Returns the person's `locked_logins`, and whether the page offers to remove them."""
     opened = core.opened()
     entity = await opened.personal.get(person["id"])
-    locked_logins = []
     passwords = await opened.logins.passwords_of(entity)
-    if authorizer.may(SecretsOperation.READ, "sys/locked-users"):
-        for login, users in passwords.items():
-            if await users.lockouts.is_locked(login.rpartition(":")[2]):
-                locked_logins.append(login)
+    may_see_lockouts = authorizer.may(SecretsOperation.READ, _LOCKED_USERS)
+    locked_logins = await _locked_logins(passwords) if may_see_lockouts else []
     # Whether they have ever signed in takes a search of the audit trail, which is left to the button.
     has_only_passwords = len(passwords) == len(entity.aliases)
     may_remove = has_only_passwords and authorizer.may(

@@ -9,7 +9,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
-from urllib.parse import parse_qsl, unquote_to_bytes
+from urllib.parse import parse_qsl, unquote_to_bytes, urlsplit
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
@@ -163,6 +163,13 @@ class Visit:
         page = self.page_number
         end = page * ROWS
         return {"rows": rows[end - ROWS : end], "page": page, "has_more": len(rows) > end}
+
+    def check_host(self) -> None:
+        """Raises InvalidArgument unless `origin` is a URL, since pages make links and commands of it."""
+        try:
+            _ = urlsplit(self.origin).port
+        except ValueError:
+            raise errors.InvalidArgument("the header Host must be a name or an address, and a port") from None
 
     def check_origin(self) -> None:
         """Raises NotPermitted unless the browser reports that a page of this origin sent the request.

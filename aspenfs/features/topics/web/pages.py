@@ -39,9 +39,10 @@ async def _answer(site: Site, catalog: TopicCatalog, secrets: AccessCore, visit:
     if catalog.find(topic) is None or not _may_see(authorizer, topic):
         raise errors.NotFound("there is no such topic, or your token may not read it")
     if group:
-        return WebPage(
-            "group.html", {"group": catalog.describe_group(topic, group), "dead": dead_topic(topic, group)}
-        )
+        facts = catalog.describe_group(topic, group)
+        dead = dead_topic(topic, group)
+        values = {"group": facts, "dead": dead, "may_see_dead": _may_see(authorizer, dead)}
+        return WebPage("group.html", values)
     return WebPage("topic.html", {"topic": await _describe(catalog, topic)})
 
 

@@ -64,7 +64,7 @@ def test_markdown_is_fitted_to_the_site(text: str, html: str) -> None:
 @pytest.mark.parametrize(
     ("text", "html"),
     [
-        ("[x](docs/b.md#use)", 'href="/tree/docs/b.md#text-use"'),
+        ("[x](notes/b.md#use)", 'href="/tree/notes/b.md#text-use"'),
         ("![x][1]\n\n[1]: ./b.png", 'src="/raw/b.png"'),
         ("<img src=b.png>", 'src="/raw/b.png"'),
         ("[x](/forge/b)", 'href="/forge/b"'),

@@ -268,7 +268,7 @@ class IssueStore:
         before: int = 0,
         limit: int = 50,
     ) -> list[TrackerItem]:
-        """Returns a page of matching items, newest first. `search` matches words of the title.
+        """Returns a page of matching items, newest first. `search` has words of the title, or the number.
 
         For the next page, pass the last item's number as `before`.
         """
@@ -282,7 +282,8 @@ class IssueStore:
                 return False
             if assignee not in ("", *item.assignees) or author not in ("", item.author):
                 return False
-            return all(word in item.title.casefold() for word in words)
+            other_words = words - {f"#{item.number}", str(item.number)}
+            return all(word in item.title.casefold() for word in other_words)
 
         while numbers := self.numbers(kind, state, before=before, limit=_STEP):
             for item in map(self.item, numbers):

@@ -5,6 +5,7 @@ pages share.
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
+from aspenfs import errors
 from aspenfs.features.forge.core.formats import OBJECT_ID
 from aspenfs.features.forge.core.history import Commit, GitHistory
 from aspenfs.features.forge.core.names import HEADS, REF_BYTES_MAX, TAGS
@@ -80,10 +81,18 @@ class RepositoryVisit:
         unknown.
         """
         address = self.rest or self.revision_of(self.default_ref)
-        revision, _ = self._split(address)
-        return CommitPath(
-            revision, await self.history.resolve(revision), address[len(revision) :].strip(b"/")
-        )
+        revision, ref = self._split(address)
+        try:
+            commit = await self.history.resolve(revision)
+        except errors.NotFound:
+            if ref or revision == address:
+                raise
+            # Without the ref, nothing tells where its name ends and the path begins.
+            raise errors.NotFound(
+                f"the address {address.decode(errors='replace')[:200]!r} does not begin with a branch, "
+                "a tag or a commit: its branch may have been deleted"
+            ) from None
+        return CommitPath(revision, commit, address[len(revision) :].strip(b"/"))
 
     def unborn(self, tab: str) -> WebPage | None:
         """Returns a placeholder page if the request is for the default branch and that does not exist, else
