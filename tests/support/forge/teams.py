@@ -43,7 +43,7 @@ class Team:
     """After `start`, the branch main of the repository r has the commit `first`."""
 
     def __init__(self, merger: Merger | None = None) -> None:
-        clock = FakeClock()
+        self.clock = clock = FakeClock()
         self.store = SharedStore(clock, FakeEntropy(), trio.Event)
         self.forge = Forge(self.store, ChunksHere(self.store), clock, FakeEntropy(), lambda: "n1", merger)
         self.store.observe(self.forge.apply, (b"g/",))

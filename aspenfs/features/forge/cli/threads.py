@@ -94,7 +94,7 @@ def _lines(thread: Mapping[str, Any]) -> Iterator[str]:
 @json_option
 @click.pass_obj
 def waiting(settings: GlobalOptions, /, user: str | None, as_json: bool) -> None:
-    """List what waits for you in all repositories: patches to review, fix or merge, assignments, mentions."""
+    """List what waits for you in all repositories: patches, mentions, answers and assignments."""
     entries = TrackerClient(settings, "", user, as_json, "").ask("waiting").items
     if as_json:
         print_json(entries)

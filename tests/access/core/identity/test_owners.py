@@ -163,7 +163,7 @@ async def test_a_new_name_gives_no_further_approval():
 
 
 @in_trio
-async def test_a_mention_follows_its_person_through_a_rename():
+async def test_a_mention_and_an_answer_follow_their_person_through_a_rename():
     at = await Company().start()
     team, bob = at.team, await at.person("bob", "1")
 
@@ -176,6 +176,10 @@ async def test_a_mention_follows_its_person_through_a_rename():
     assert [await is_mentioned(auth) for auth in (bob, namesake)] == [True, False]
     await team.tracker.add_comment(1, await at.principal(bob), "Answer")
     assert not await is_mentioned(bob)
+    await at.rename("robert", "rob")
+    await team.tracker.add_comment(1, ROOT_USER, "Thanks")
+    groups = [await team.forge.waiting.of(await at.principal(auth), bool) for auth in (bob, namesake)]
+    assert [len(found["answered"]) for found in groups] == [1, 0]
 
 
 @in_trio

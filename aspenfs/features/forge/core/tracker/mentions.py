@@ -1,8 +1,9 @@
-"""Derives from the texts of an issue or patch whom it mentions, and who has answered since.
+"""Derives from the timeline of an issue or patch whom it mentions, and who has got an answer.
 
-Nothing is stored. A mention ends when its person next comments or reviews, or when the item is closed. Former
-texts are not kept, so an edit mentions anew everybody whom the text names, except the editor. Imported texts
-mention nobody: their names are those of another forge.
+Nothing is stored. People take part in an item by opening, commenting on, reviewing, closing, reopening or
+merging it. A comment by somebody else answers all who have taken part before. An answer or a mention waits
+until its person next takes part. Former texts are not kept, so an edit mentions anew everybody whom the text
+names, except the editor. Imported texts neither mention nor answer: their names are those of another forge.
 """
 
 from collections import defaultdict
@@ -10,7 +11,7 @@ from collections.abc import Callable, Generator
 from typing import Final, NamedTuple
 
 from aspenfs.features.forge.core import rows
-from aspenfs.features.forge.core.tracker.issue_store import comment_ids, unpack
+from aspenfs.features.forge.core.tracker.issue_store import ACTIVITY, comment_ids, unpack
 from aspenfs.features.forge.core.tracker.items import WITHDRAW, ItemComment, ItemEvent, TrackerItem
 from aspenfs.features.forge.core.tracker.mention_syntax import mentioned_names
 from aspenfs.state_machine.store import Store
@@ -21,6 +22,7 @@ IMPORTED_ITEM: Final = b"i"
 _IMPORTED_ENTRY: Final = b"e"
 _TITLE: Final = "title"
 _BODY: Final = "body"
+_TAKING_PART: Final = ("reviewed", "closed", "reopened", "merged")  # actions of events
 
 
 class Act(NamedTuple):
@@ -31,111 +33,133 @@ class Act(NamedTuple):
     time_ns: int
 
 
-class ItemMentions(NamedTuple):
-    """The mentions of an item that may still wait.
+class Conversation(NamedTuple):
+    """The mentions and the latest comment of an item, and who has taken part in it.
 
-    `writings` maps a name in lower case to the latest writing of a text that mentions it. `answers` has the
-    latest comment or review of each person.
+    `mentions` maps a name in lower case to the latest writing of a text that mentions it. `participations`
+    has the latest act by which each person has taken part. `is_user`, below, tells whether the user had a
+    name, in lower case, at a time.
     """
 
-    writings: dict[str, Act]
-    answers: tuple[Act, ...]
+    mentions: dict[str, Act]
+    last_comment: Act | None
+    participations: tuple[Act, ...]
 
-    def waiting_for(self, is_user: Callable[[str, int], bool]) -> Act | None:
-        """Returns the writing that has mentioned a user last, unless they have answered it.
+    @property
+    def addressees(self) -> set[str]:
+        """The names, in lower case, for which a mention or an answer may wait."""
+        comment_position = self.last_comment.position if self.last_comment else 0
+        answered = (act.author.lower() for act in self.participations if act.position < comment_position)
+        return {*self.mentions, *answered}
 
-        `is_user` tells whether the user had a name, in lower case, at a time.
-        """
-        writings = [act for name, act in self.writings.items() if is_user(name, act.time_ns)]
-        if not writings:
-            return None
-        latest = max(writings)
-        for answer in self.answers:
-            if answer.position >= latest.position and is_user(answer.author.lower(), answer.time_ns):
-                return None
-        return latest
+    @property
+    def latest_ns(self) -> int:
+        """The time of the latest mention or answer."""
+        return max(act.time_ns for act in (*self.mentions.values(), self.last_comment) if act)
 
+    def mention_of(self, is_user: Callable[[str, int], bool]) -> Act | None:
+        """Returns the writing that has mentioned a user last, unless they have taken part since."""
+        writings = [act for name, act in self.mentions.items() if is_user(name, act.time_ns)]
+        if writings and max(writings).position > self._position_of(is_user):
+            return max(writings)
+        return None
 
-NO_MENTIONS: Final = ItemMentions({}, ())
+    def answer_to(self, is_user: Callable[[str, int], bool]) -> Act | None:
+        """Returns the latest comment, if the user has taken part before it and not since."""
+        if self.last_comment and 0 <= self._position_of(is_user) < self.last_comment.position:
+            return self.last_comment
+        return None
+
+    def _position_of(self, is_user: Callable[[str, int], bool]) -> int:
+        """Returns the position at which the user has last taken part, or -1."""
+        own = [act.position for act in self.participations if is_user(act.author.lower(), act.time_ns)]
+        return max(own, default=-1)
 
 
 class _Timeline:
-    """The texts of an item with the acts that have written them, and the acts that end mentions."""
+    """The texts of an item with the acts that have written them, and the acts of taking part."""
 
     def __init__(self, item: TrackerItem, body: str) -> None:
         opening = Act(0, item.author, item.created_ns)
         # The key of a text is _TITLE, _BODY, or the number of its comment in digits.
         self.texts = {_TITLE: item.title, _BODY: body}
         self.writings = defaultdict[str, list[Act]](list, {_TITLE: [opening], _BODY: [opening]})
-        self.answers: dict[str, Act] = {}  # the latest of each author, by the name in lower case
-        self.closed_position = -1
+        self.participations = {item.author.lower(): opening}  # the latest of each name in lower case
+        self.last_comment: Act | None = None
 
     def add(self, position: int, entry: ItemComment | ItemEvent) -> None:
         act = Act(position, entry.author, entry.created_ns)
         if isinstance(entry, ItemComment):
             self.texts[str(entry.number)] = entry.text
             self.writings[str(entry.number)].append(act)
-            self.answers[entry.author.lower()] = act
+            self.participations[entry.author.lower()] = act
+            self.last_comment = act
         elif entry.action == "retitled":
             self.writings[_TITLE].append(act)
         elif entry.action == "edited":
             self.writings[_BODY].append(act)
         elif entry.action == "comment-edited":
             self.writings[entry.details["comment"]].append(act)
-        elif entry.action == "reviewed" and entry.details["verdict"] != WITHDRAW:
-            self.answers[entry.author.lower()] = act
-        elif entry.action == "closed":
-            self.closed_position = position
+        elif entry.action in _TAKING_PART and entry.details.get("verdict") != WITHDRAW:
+            self.participations[entry.author.lower()] = act
 
     def unanswered(self, text_key: str, name: str) -> Act | None:
         """Returns the act by which somebody else has last written a text, unless its mention has ended."""
         by_others = (act for act in reversed(self.writings[text_key]) if act.author.lower() != name)
         writing = next(by_others, None)
-        if writing is None or writing.position < self.closed_position:
+        if writing is None:
             return None
-        answer = self.answers.get(name)
-        return None if answer is not None and answer.position > writing.position else writing
+        own = self.participations.get(name)
+        return None if own is not None and own.position > writing.position else writing
 
 
-def read_mentions(
-    store: Store, repository_id: bytes, item: TrackerItem, source_number: int
-) -> Generator[None, None, ItemMentions]:
-    """Returns the mentions of an item. It reads all rows at once, and then yields after parsing each text.
+def read_conversation(
+    store: Store, repository_id: bytes, item: TrackerItem, source_number: int, since_ns: int
+) -> Generator[None, None, Conversation | None]:
+    """Returns the conversation of an item, or None if nothing in it since `since_ns` waits for anybody.
 
-    `source_number` is the number that the item had in another forge, in case it was imported.
+    It reads all rows at once, and then yields after parsing each text. `source_number` is the number that
+    the item had in another forge, in case it was imported.
     """
     item_id = repository_id + item.number.to_bytes(4)
-    body = store.get(rows.BODY + item_id)
     activity = store.get(rows.ACTIVITY + item_id)
-    if body is None or activity is None:  # its repository is being deleted or restored
-        return NO_MENTIONS
-    comment_rows = dict(store.range(rows.COMMENT + item_id, prefix_end(rows.COMMENT + item_id)))
-    has_at_sign = "@" in item.title or any(b"@" in row.value for row in (body, *comment_rows.values()))
-    if not has_at_sign:
-        return NO_MENTIONS
+    if activity is None or not has_changed_since(activity.value, since_ns):
+        return None
+    body = store.get(rows.BODY + item_id)
+    if body is None:  # its repository is being deleted or restored
+        return None
+    ids = comment_ids(activity.value)
+    if not ids and "@" not in item.title and b"@" not in body.value:
+        return None
+    imported = _imported_texts(store, repository_id, item.number, source_number, ids)
 
     # Each entry comes with the revision that has stored it. Within one revision, events come first.
     entries: list[tuple[int, ItemComment | ItemEvent]] = []
     for _, row in store.range(rows.EVENT + item_id, prefix_end(rows.EVENT + item_id)):
         entries.append((row.create_revision, ItemEvent(*unpack(row.value))))
-    ids = comment_ids(activity.value)
     for number, comment_id in enumerate(ids, 1):
-        if comment_row := comment_rows.get(rows.COMMENT + item_id + comment_id):
+        if str(number) not in imported and (comment_row := store.get(rows.COMMENT + item_id + comment_id)):
             entries.append((comment_row.create_revision, ItemComment(number, *unpack(comment_row.value))))
     timeline = _Timeline(item, body.value.decode())
     for position, (_, entry) in enumerate(sorted(entries, key=lambda pair: pair[0]), 1):
         timeline.add(position, entry)
-    imported = _imported_texts(store, repository_id, item.number, source_number, ids)
 
-    writings: dict[str, Act] = {}
+    mentions: dict[str, Act] = {}
     for text_key, text in timeline.texts.items():
         if text_key in imported or "@" not in text:
             continue
         for name in mentioned_names(text):
             if writing := timeline.unanswered(text_key, name):
-                writings[name] = max(writing, writings.get(name, writing))
+                mentions[name] = max(writing, mentions.get(name, writing))
         yield
-    return ItemMentions(writings, tuple(timeline.answers.values())) if writings else NO_MENTIONS
+    conversation = Conversation(mentions, timeline.last_comment, tuple(timeline.participations.values()))
+    return conversation if conversation.addressees and conversation.latest_ns >= since_ns else None
+
+
+def has_changed_since(activity: bytes, since_ns: int) -> bool:
+    """Whether an item has a comment or an event from that time on, given the value of its ACTIVITY row."""
+    updated_ns: int = ACTIVITY.unpack_from(activity)[0]
+    return updated_ns >= since_ns
 
 
 def _imported_texts(

@@ -1,7 +1,8 @@
-"""A mention waits for its person until they answer."""
+"""A mention or an answer waits for its person until they take part again, or for 14 days."""
 
 import pytest
 
+from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.tracker.importer import SourceEntry
 from aspenfs.features.forge.core.tracker.mention_syntax import MENTIONS_MAX, mentioned_names
@@ -9,6 +10,7 @@ from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
 from tests.features.forge.tracker_samples import ANCHOR, ISSUE, begin
 from tests.support.forge.teams import ADMIN, ANN, BOB, CY, READER, Team, in_team
 
+DAY_MS = 86_400_000
 MENTIONING = [
     "@bob",
     "Ask @Bob.",
@@ -76,18 +78,22 @@ def test_the_longest_text_of_one_repeated_piece_is_read(piece):
     assert mentioned_names("@bob ` \n\n" + piece * (TEXT_BYTES_MAX // len(piece)))[0] == "bob"
 
 
-async def mentions(team, who):
+async def mentions(team, who, group="mentioned"):
     def may_read(repository):
         return repository.settings.may_read(who)
 
     count = await team.forge.waiting.count(who, may_read)
     groups = await team.forge.waiting.of(who, may_read)
     assert count == len({entry.number for entries in groups.values() for entry in entries})
-    return sorted((entry.number, entry.mentioned_by) for entry in groups["mentioned"])
+    return sorted((entry.number, entry.mentioned_by or entry.answered_by) for entry in groups[group])
+
+
+async def answers(team, *people):
+    return [await mentions(team, who, "answered") for who in people]
 
 
 @in_team
-async def test_a_mention_waits_until_its_person_comments_or_the_item_closes(team: Team):
+async def test_a_mention_waits_until_its_person_comments_or_closes_the_item(team: Team):
     tracker = team.tracker
     assert await mentions(team, BOB) == []
     await tracker.open_issue(ANN, "Ask @cy", "@bob and @reader, says @ann")
@@ -101,10 +107,75 @@ async def test_a_mention_waits_until_its_person_comments_or_the_item_closes(team
     assert await mentions(team, Principal(7, frozenset(("*", "Reader")))) == [(1, "ann")]
     await team.forge.change("r", ADMIN, readers=["ann"])
     assert await mentions(team, READER) == []
-    await tracker.edit(1, ANN, state="closed")
+    await tracker.edit(1, BOB, state="closed")
     assert await mentions(team, BOB) == []
-    await tracker.edit(1, ANN, state="open")
-    assert await mentions(team, BOB) == []
+
+
+@in_team
+async def test_an_answer_waits_for_all_who_have_taken_part_before_it(team: Team):
+    tracker = team.tracker
+    await tracker.open_issue(READER, "Broken")
+    await tracker.add_comment(1, READER, "Still.")
+    assert await answers(team, READER, BOB) == [[], []]
+    await tracker.add_comment(1, BOB, "Which version?")
+    await tracker.label(1, CY, ["bug"])
+    assert await answers(team, READER, BOB, CY) == [[(1, "bob")], [], []]
+    await tracker.add_comment(1, CY, "@bob, all of them.")
+    assert await answers(team, READER, BOB, CY) == [[(1, "cy")], [], []]
+    await tracker.add_comment(1, READER, "Yes.")
+    assert await answers(team, READER, CY) == [[], [(1, "reader")]]
+    await team.forge.change("r", ADMIN, readers=["ann"], writers=["ann"])
+    assert await answers(team, CY) == [[]]
+
+
+@in_team
+async def test_a_closing_comment_waits_for_14_days_also_after_a_restart(team: Team):
+    await team.tracker.open_issue(READER, "Broken")
+    team.clock.advance_ms(30 * DAY_MS)
+    await team.tracker.add_comment(1, ANN, "Mended, thanks to @bob.")
+    await team.tracker.edit(1, ANN, state="closed")
+    for passed_ms, expected in ((0, [(1, "ann")]), (14 * DAY_MS, [(1, "ann")]), (60_000, [])):
+        team.clock.advance_ms(passed_ms)
+        for _ in ("before", "after a restart"):
+            assert [await mentions(team, BOB), *await answers(team, READER)] == [expected, expected]
+            team.forge.forget()
+            await mentions(team, CY)
+
+
+@in_team
+async def test_an_old_mention_gives_way_to_a_recent_answer(team: Team):
+    await team.tracker.open_issue(READER, "Broken")
+    await team.tracker.add_comment(1, ANN, "@reader, @bob?")
+    team.clock.advance_ms(15 * DAY_MS)
+    await team.tracker.add_comment(1, CY, "Any news?")
+    assert [await mentions(team, who) for who in (READER, BOB)] == [[], []]
+    assert await answers(team, READER, BOB) == [[(1, "cy")], []]
+
+
+@in_team
+async def test_comments_are_read_once_and_only_those_of_recent_items(team: Team, monkeypatch):
+    for number in (1, 2):
+        team.clock.advance_ms(15 * DAY_MS)
+        await team.tracker.open_issue(READER, "Broken")
+        await team.tracker.add_comment(number, ANN, "Is it?")
+    keys = []
+    get = team.store.get
+    monkeypatch.setattr(team.store, "get", lambda key: keys.append(key) or get(key))
+    assert await answers(team, READER, READER, BOB) == [[(2, "ann")], [(2, "ann")], []]
+    assert [key for key in keys if key.startswith(rows.COMMENT)] == team.tracker.comment_keys(2)
+
+
+@in_team
+async def test_many_answers_are_all_listed_and_only_the_latest_are_glanced_at(team: Team, monkeypatch):
+    monkeypatch.setattr("aspenfs.features.forge.core.tracker.waiting.CONVERSATIONS_MAX", 2)
+    waiting = team.forge.waiting
+    for number, latest, is_complete in ((1, [1], True), (2, [2, 1], True), (3, [3, 2], False)):
+        await team.tracker.open_issue(READER, "Broken")
+        await team.tracker.add_comment(number, ANN, "Is it?")
+        glanced = await waiting.glance(READER, [team.repository])
+        assert ([entry.number for entry in glanced[0]["answered"]], glanced[1]) == (latest, is_complete)
+    assert [await waiting.count(who, bool) for who in (READER, BOB)] == [None, 0]
+    assert len((await waiting.of(READER, bool))["answered"]) == 3
 
 
 @in_team
@@ -131,18 +202,21 @@ async def test_a_review_answers_a_mention_and_an_edit_makes_or_removes_one(team:
 
 @pytest.mark.parametrize("is_number_taken", [False, True])
 @in_team
-async def test_imported_texts_mention_nobody(team: Team, is_number_taken):
+async def test_imported_texts_mention_and_answer_nobody(team: Team, is_number_taken):
     tracker = team.tracker
     own = [(1, "ann")] if is_number_taken else []
     if is_number_taken:
         await tracker.open_issue(ANN, "Ours", "@bob")
     assert await mentions(team, BOB) == own
     importer = await begin(team)
+    recent = ISSUE._replace(created_ns=team.clock.time_ns(), updated_ns=team.clock.time_ns())
     # As with --user, the authors have local names.
-    number, _ = await importer.import_item(ISSUE._replace(number=1, author="cy", title="@bob", body="@bob"))
+    number, _ = await importer.import_item(recent._replace(number=1, author="cy", title="@bob", body="@bob"))
     await importer.import_entry(1, SourceEntry("first", "cy", 11, "@bob"))
-    assert await mentions(team, BOB) == own
+    await importer.import_entry(1, SourceEntry("second", "ann", team.clock.time_ns(), "Yes, @bob"))
+    assert (await mentions(team, BOB), await answers(team, CY)) == (own, [[]])
     team.forge.forget()
     assert await mentions(team, BOB) == own
     await tracker.add_comment(number, ANN, "@bob")
     assert await mentions(team, BOB) == [*own, (number, "ann")]
+    assert await answers(team, CY) == [[(number, "ann")]]

@@ -168,10 +168,10 @@ async def test_what_waits_follows_each_change_and_shows_only_what_may_be_read(te
     await tracker.open_thread(1, BOB, ANCHOR, "Why?")
     await team.forge.rename("r", "s", ADMIN)
     team.forge.forget()
-    assert await waiting(ANN) == ["mend s#1"]
+    assert await waiting(ANN) == ["mend s#1", "answered s#1"]
     await tracker.set_thread_state(1, 1, ANN, "resolved")
     await team.forge.change("s", ADMIN, readers=["ann"])
-    assert [await waiting(who) for who in (ANN, READER, BOB)] == [[], [], ["review s#1"]]
+    assert [await waiting(who) for who in (ANN, READER, BOB)] == [["answered s#1"], [], ["review s#1"]]
     await tracker.edit(1, ANN, state="closed")
     assert await waiting(BOB) == []
 

@@ -111,6 +111,7 @@ async def test_a_draft_is_not_merged_and_waits_only_for_those_who_are_asked(team
         await tracker.request_review(1, READER, remove=["cy"])
     await team.push(FOR_MAIN, head := await team.commit(head))
     await tracker.review(1, CY, "approve")
+    await tracker.review(1, CY, "withdraw")
     assert [await has_to_review(team, who) for who in (READER, CY, BOB)] == [True, False, False]
     await team.push(FOR_MAIN, head, ANN, "draft=no")
     assert await has_to_review(team, BOB)
@@ -120,6 +121,26 @@ async def test_a_draft_is_not_merged_and_waits_only_for_those_who_are_asked(team
     await team.protect(approvals=1)
     with pytest.raises(errors.NotPermitted, match="it is a draft"):
         await team.push(MAIN, head)
+
+
+@pytest.mark.parametrize("required", [0, 1, 2])
+@in_team
+async def test_an_approved_patch_waits_only_for_those_who_are_asked_or_have_objected(team: Team, required):
+    tracker = team.tracker
+    others = [Principal(2000 + number, frozenset(("*", f"w{number}"))) for number in range(3)]
+    await team.forge.change("r", ADMIN, writers=["ann", "bob", "cy", "w0", "w1", "w2"])
+    await team.protect(approvals=required)
+    await team.propose(written_s=5)
+    await tracker.review(1, BOB, "request-changes")
+    await tracker.request_review(1, ANN, ["cy"])
+    await team.propose(written_s=5, files={b"f": b"mended"})
+    await tracker.review(1, READER, "approve")  # which does not count
+    for approver in others[: max(required, 1)]:
+        assert await has_to_review(team, others[2])
+        await tracker.review(1, approver, "approve")
+    assert [await has_to_review(team, who) for who in (others[2], BOB, CY)] == [False, True, True]
+    await team.propose(written_s=5, files={b"f": b"changed"})
+    assert await has_to_review(team, others[2])
 
 
 @in_team
