@@ -20,7 +20,12 @@ import pytest
 from aspenfs.features.files.cli.undo.moments import time_text
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
-from tests.support.mount.file_history import ShiftedClock, take_moment
+from tests.support.mount.file_history import (
+    ShiftedClock,
+    skip_scheduled_moments,
+    start_without_scheduled_moments,
+    take_moment,
+)
 from tests.support.mount.file_undo import (
     ANN,
     BOB,
@@ -46,7 +51,7 @@ _NUMBERS = count()
 @pytest.fixture(scope="module")
 def member() -> Iterator[Node]:
     with Cluster(1, network=Loopback(1), options="allow_other,acl") as cluster:
-        open_secrets(cluster.start())
+        open_secrets(start_without_scheduled_moments(cluster))
         cluster[1].sh(f"install -d -g {TEAM} -m 2775 files/team")
         yield cluster[1]
 
@@ -224,6 +229,7 @@ def test_a_state_in_the_middle_of_a_mistake_is_refused_and_both_printed_commands
 def test_an_overwrite_is_refused_however_long_its_program_was_silent(tmp_path: Path) -> None:
     with Cluster(1, network=Loopback(1), options="allow_other") as cluster:
         clock = ShiftedClock(cluster, tmp_path)
+        skip_scheduled_moments(cluster)
         folder = Folder(cluster.start()[1], cluster[1])
         folder.sh(ANN, "seq 1000 | tee emptied begun edited")
         good = folder.now()

@@ -23,7 +23,7 @@ from aspenfs.limits import GIB
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.disks import loop_disk
-from tests.support.mount.file_history import ShiftedClock, take_moment
+from tests.support.mount.file_history import ShiftedClock, skip_scheduled_moments, take_moment
 from tests.support.mount.file_undo import ANN, BOB, TEAM, Inode, aspen_files, state_of, time_of
 from tests.support.mount.users import acting_as
 from tests.support.sizes import cases
@@ -338,6 +338,7 @@ def test_each_rollback_is_exact_or_refused_and_no_version_leaks(seed, kind, tmp_
         laptop = stack.enter_context(closing(ClientHost(4, cluster[1].network, options)))
         laptop.environment["TZ"] = "JST-9"
         walk = Walk(cluster, laptop, ShiftedClock([*cluster, laptop], tmp_path), seed)
+        skip_scheduled_moments(cluster)
         open_secrets(cluster.start())
         cluster[1].sh(f"install -d -g {TEAM} -m 2775 {TOP}")
         make_export(cluster[1], "team", TOP, "--user", f"{ANN}:{TEAM}")

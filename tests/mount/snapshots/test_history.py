@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
-from tests.support.mount.file_history import take_moment
+from tests.support.mount.file_history import start_without_scheduled_moments, take_moment
 from tests.support.mount.storing import ask, aspen, refused
 from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
@@ -26,7 +26,7 @@ BOB = "setpriv --reuid 1002 --regid 1002 --groups 2000"
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[Cluster]:
     with Cluster(1, network=Loopback(1), options="allow_other,acl") as cluster:
-        open_secrets(cluster.start())
+        open_secrets(start_without_scheduled_moments(cluster))
         yield cluster
 
 
@@ -146,8 +146,7 @@ def test_callers_share_one_extra_moment_each_ten_seconds(node: Node, trusted_cli
     shared = present(trusted_client)
     assert node.sh(f"cat .snapshots/{shared}/files/a") == "three\n"
     waited = datetime.fromisoformat(shared[1:]) - datetime.fromisoformat(extra[1:])
-    was_scheduled = shared[-3:-1] in ("58", "59", "00", "01")
-    assert waited.seconds >= 8 or was_scheduled
+    assert waited.seconds >= 8
 
 
 # Each case has the mode of Ann's dir/f at the moment, what Ann and then Bob do, and whether Bob may read it.

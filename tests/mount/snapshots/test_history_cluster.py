@@ -10,7 +10,7 @@ import pytest
 
 from aspenfs.limits import MIB
 from tests.support.mount.clusters import Cluster, Node
-from tests.support.mount.file_history import ShiftedClock, take_moment
+from tests.support.mount.file_history import ShiftedClock, skip_scheduled_moments, take_moment
 from tests.support.mount.mounting import Mount
 from tests.support.mount.releases import NINTH, TENTH, upgrade, upgrade_at_once
 from tests.support.mount.storing import aspen, content
@@ -37,6 +37,7 @@ def read(node: Mount, moment: str, name: str) -> bytes | int:
 def test_all_members_agree_after_forgetting_a_cut_a_new_leader_and_the_expiry(tmp_path: Path) -> None:
     with Cluster(3, network=Loopback(3)) as cluster:
         clock = ShiftedClock(cluster, tmp_path)
+        skip_scheduled_moments(cluster)
         leader = cluster.start().wait_leader()
         first, second = (node for node in cluster if node is not leader)
         moments = []
@@ -94,6 +95,7 @@ def test_a_restored_cluster_has_the_history_and_keeps_it_until_it_is_resumed(sou
         restored.environment.update(store.environment)
         clock = ShiftedClock(cluster, tmp_path)
         clock.jump(-9 * DAY_S)
+        skip_scheduled_moments([node, restored])
         cluster.start()
         moments = []
         for number in range(3):

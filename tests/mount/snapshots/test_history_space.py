@@ -13,7 +13,7 @@ from aspenfs.features.files.service.maintenance import CARE_S
 from aspenfs.limits import KIB, MIB
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.disks import loop_disk
-from tests.support.mount.file_history import ShiftedClock, take_moment
+from tests.support.mount.file_history import ShiftedClock, skip_scheduled_moments, take_moment
 from tests.support.mount.storing import aspen
 from tests.support.object_store.servers import Rclone
 from tests.support.waiting import DEADLINE_S, pause, wait_for
@@ -29,6 +29,7 @@ BOB = 1002
 def shared_node(tmp_path_factory) -> Iterator[Node]:
     with Cluster(1, network=Loopback(1)) as cluster:
         cluster[1].clock = ShiftedClock(cluster, tmp_path_factory.mktemp("clock"))
+        skip_scheduled_moments(cluster)
         yield cluster.start()[1]
 
 
@@ -52,6 +53,7 @@ def small_cluster(tmp_path: Path) -> Iterator[Cluster]:
         with Cluster(1, network=Loopback(1)) as cluster:
             cluster[1].state = tmp_path / "state"
             cluster[1].environment["ASPEN_STATE_DIR"] = str(cluster[1].state)
+            skip_scheduled_moments(cluster)
             yield cluster
     finally:
         subprocess.run(["umount", "-l", tmp_path], check=True)
@@ -242,6 +244,7 @@ def test_a_writer_that_retries_beside_a_snapshot_of_the_disk_costs_one_cut() -> 
         node = cluster[1]
         node.state = disk / "state"
         node.environment["ASPEN_STATE_DIR"] = str(node.state)
+        skip_scheduled_moments(cluster)
         cluster.start()
         moments = versions(node, 12, {"dump": (64 * MIB, 0)})
         node.run("btrfs", "subvolume", "snapshot", "-r", str(disk), str(disk / "hourly"))
@@ -250,7 +253,7 @@ def test_a_writer_that_retries_beside_a_snapshot_of_the_disk_costs_one_cut() -> 
         for _ in range(3):
             with pytest.raises(OSError, match="No space left"):
                 save(node, "too-large", 1000 * MIB)
-            node.sh("rm files/too-large")
+            node.sh("rm -f files/too-large")  # while Btrfs withholds the freed space, it is not even created
             kept_after_each.append(kept(node, moments, "dump"))
             wait_for(lambda: free_bytes(node) > 350 * MIB, 10)
         assert 6 < kept_after_each[0].count("+") < 12

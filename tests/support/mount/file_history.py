@@ -4,6 +4,7 @@ import struct
 import time
 from collections.abc import Iterable
 from pathlib import Path
+from unittest.mock import patch
 
 from aspenfs.features.snapshots.core.history import KEEP_S_MAX
 
@@ -14,6 +15,27 @@ def take_moment(member) -> str:
     Two moments never share a second, so after quick calls the name is a little ahead of the clock.
     """
     return member.call("files.keep", keep_s=KEEP_S_MAX)["newest"]
+
+
+def _customize(node) -> None:
+    node.environment["PYTHONPATH"] += f":{Path(__file__).with_name('shifted_clock')}"
+
+
+def skip_scheduled_moments(nodes: Iterable) -> None:
+    """Leaves daemons that start afterwards only the moments that somebody requests.
+
+    A test that counts versions needs this, since the end of a minute can fall between any two of its steps.
+    """
+    for node in nodes:
+        _customize(node)
+        node.environment["ASPEN_NO_SCHEDULED_MOMENTS"] = "1"
+
+
+def start_without_scheduled_moments(cluster):
+    """The same for the first daemon of a single node. Its commands are still forked, which is quicker."""
+    with patch.dict(cluster[1].environment):
+        skip_scheduled_moments(cluster)
+        return cluster.start()
 
 
 class ShiftedClock:
@@ -27,7 +49,7 @@ class ShiftedClock:
         self._path.write_bytes(bytes(8))
         self._shift_s = 0
         for node in nodes:
-            node.environment["PYTHONPATH"] += f":{Path(__file__).with_name('shifted_clock')}"
+            _customize(node)
             node.extra["ASPEN_CLOCK_SHIFT"] = str(self._path)
 
     def now_s(self) -> int:

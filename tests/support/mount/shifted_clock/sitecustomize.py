@@ -1,4 +1,7 @@
-"""Adds the seconds in the file that ASPEN_CLOCK_SHIFT names to a daemon's wall clock."""
+"""Adds the seconds in the file that ASPEN_CLOCK_SHIFT names to a daemon's wall clock.
+
+With ASPEN_NO_SCHEDULED_MOMENTS, the daemon's history of files records a state only on request.
+"""
 
 import mmap
 import os
@@ -14,5 +17,18 @@ def _shift(path: str) -> None:
     SystemClock.time_ns = lambda _: time.time_ns() + seconds[0] * 10**9
 
 
-if "ASPEN_CLOCK_SHIFT" in os.environ and "aspenfs.cli.daemon" in " ".join(sys.orig_argv):
-    _shift(os.environ["ASPEN_CLOCK_SHIFT"])
+def _skip_scheduled_moments() -> None:
+    from aspenfs.features.snapshots.service.history_schedule import HistorySchedule
+
+    async def take_none(_) -> None:
+        pass
+
+    assert HistorySchedule._take
+    HistorySchedule._take = take_none
+
+
+if "aspenfs.cli.daemon" in " ".join(sys.orig_argv):
+    if "ASPEN_CLOCK_SHIFT" in os.environ:
+        _shift(os.environ["ASPEN_CLOCK_SHIFT"])
+    if "ASPEN_NO_SCHEDULED_MOMENTS" in os.environ:
+        _skip_scheduled_moments()
