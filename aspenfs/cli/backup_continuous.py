@@ -252,7 +252,8 @@ def _show(state: dict[str, Any] | None, as_json: bool) -> None:
 
 def _show_active(state: Mapping[str, Any]) -> None:
     every = exact_time(state["every_s"] * 1000)
-    click.echo(f"a point every {every} into {state['url']}, taken by {state['member'] or 'no member'}")
+    writer = f"the member {state['member']}" if state["member"] else "no member"
+    click.echo(f"{writer} writes a restore point to {state['url']} every {every}")
     _show_point(state["point"])
     if progress := state["running"]:
         chunks = f"{progress['chunks_done']:,} of {progress['chunks_total']:,} chunks"

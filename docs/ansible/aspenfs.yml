@@ -3,7 +3,7 @@
 #   ansible-playbook -i hosts.yml aspenfs.yml -e aspen_create=true    the first time
 #   ansible-playbook -i hosts.yml aspenfs.yml                         from then on
 #
-# hosts.yml has the settings, and ../production.md is the manual.
+# hosts.yml has the settings, and ../ansible.md is the manual.
 
 - name: Find the cluster, or create it
   hosts: aspen

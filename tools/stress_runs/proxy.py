@@ -1,6 +1,6 @@
 """Uses three members through the manual's nginx, while each in turn is dead, and then sealed.
 
-The configuration comes from docs/production.md, and only its paths and addresses differ. An invited person
+The configuration comes from docs/proxy.md, and only its paths and addresses differ. An invited person
 installs `aspen` by the printed line. In each state she clones, and pushes a large commit with an LFS object,
 and callers from many addresses sign in and publish. No request may fail, and none may take effect twice.
 
@@ -93,7 +93,7 @@ class Team:
         node.aspen("secrets", "unseal", "--cluster", stdin=(self.home / "shares").read_bytes())
 
     def start_nginx(self) -> None:
-        manual, _ = blocks("docs/production.md", "Put one address in front of the members")
+        [manual] = blocks("docs/proxy.md", "Set up nginx")
         live = "/etc/letsencrypt/live/aspen.example.org"
         replacements = {
             "listen 443": f"listen 127.0.0.1:{self.port}",
@@ -150,7 +150,7 @@ class Team:
     def invite(self) -> None:
         """Kim follows her link, pastes the installing line, and logs in with a forged address."""
         member = self.cluster[1]
-        _, commands = blocks("docs/production.md", "Put one address in front of the members")
+        [commands] = blocks("docs/proxy.md", "Tell the members, and invite people")
         _, *words = commands.splitlines()[-1].replace("https://aspen.example.org", self.url).split()
         invitation = json.loads(member.aspen(*words, "--admin", "--json"))
         member.aspen("forge", "create", "team/app")
