@@ -101,7 +101,7 @@ def mountpoint_argument(command: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(command)
     def chosen(*args: Any, directory: str | None, no_mount: bool = False, **values: Any) -> Any:
         if no_mount == (directory is not None):
-            raise click.UsageError("give either the mountpoint DIR or --no-mount")
+            raise click.UsageError("specify either the mountpoint DIR or --no-mount")
         return command(
             *args, directory=NO_MOUNT if directory is None else os.path.abspath(directory), **values
         )

@@ -86,7 +86,7 @@ def serve(
     """
     is_member = not is_client(node.mount_options)
     if (create is not None) + (ticket_file is not None) + (not is_member) > 1:
-        raise click.UsageError("give only one of --create, --ticket-file and -o client=")
+        raise click.UsageError("specify only one of --create, --ticket-file and -o client=")
     if learner and ticket_file is None:
         raise click.UsageError("--learner needs --ticket-file")
     settings: GlobalOptions = context.obj

@@ -58,7 +58,7 @@ def require_one_target(options: Mapping[str, object]) -> None:
     """Raises UsageError if several of these options, by name, have a value other than None."""
     given_names = [name for name, value in options.items() if value is not None]
     if len(given_names) > 1:
-        raise click.UsageError(f"give only one of {' and '.join(given_names)}")
+        raise click.UsageError(f"specify only one of {' and '.join(given_names)}")
 
 
 def for_this_node(command: str) -> str:

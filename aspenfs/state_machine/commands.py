@@ -418,7 +418,7 @@ def _check_operation(operation: Operation) -> None:
         _, key, edits = operation
         _check_key(key)
         if type(edits) is not tuple or len(edits) > TXN_OPS_MAX:
-            raise errors.InvalidArgument(f"the edits of a merge must be a tuple of at most {TXN_OPS_MAX}")
+            raise errors.InvalidArgument(f"a merge can have at most {TXN_OPS_MAX} edits")
         for edit in edits:
             _check_edit(edit)
     elif code == types.DELETE or code == types.GET:

@@ -118,7 +118,7 @@ def setup(
         cluster = cluster or _cluster_name(existing, asks)
         mountpoint = _mountpoint(mountpoint, last, directory, asks)
         if existing and existing.name != cluster:
-            advice = "give that name, or another --state-dir"
+            advice = "specify that name, or another --state-dir"
             raise Failure(f"{directory.path} holds the cluster {existing.name!r}", advice=advice)
         skip_if(
             lambda: choices.is_finished(directory.path) and mounted_node(directory, mountpoint),
@@ -223,7 +223,7 @@ def _answer(
 ) -> str:
     """Asks until `check` accepts the answer."""
     if not asks:
-        raise click.UsageError("give the cluster's name and a mountpoint: aspen setup NAME DIR")
+        raise click.UsageError("specify the cluster's name and a mountpoint: aspen setup NAME DIR")
     while True:
         answer = os.path.expanduser(str(click.prompt(question, default)).strip())
         try:

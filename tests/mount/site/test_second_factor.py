@@ -85,7 +85,7 @@ def test_a_laptop_enrols_and_logs_in_by_command(team, tmp_path):
         print(PASSWORD, file=enroll.stdin, flush=True)
         key = enroll.stderr.readline().split()[-1]
         recovery = json.loads(enroll.communicate(totp.code(key), 60)[0])["recovery_codes"]
-    assert "give it with --code" in log_in().stderr
+    assert "specify it with --code" in log_in().stderr
     done = log_in("--code", recovery[0])
     assert (done.returncode, "9 are left" in done.stderr) == (0, True)
     bare = {"json": {"password": PASSWORD}, "headers": {"x-vault-mfa": recovery[1]}}

@@ -73,7 +73,7 @@ def test_what_a_login_cannot_do_is_refused_with_the_next_step(site, tmp_path):
     host = site.host(tmp_path)
     make_topic(site, "refusals", "--mode partitioned")
     for line, words in [
-        ("aspen topic consume refusals", "give --group"),
+        ("aspen topic consume refusals", "specify --group"),
         ("aspen topic consume refusals -g typo", "cannot create topics or groups"),
         ("aspen topic consume refusals -g g", "is partitioned"),
         ("aspen topic publish missing job", "no topic"),

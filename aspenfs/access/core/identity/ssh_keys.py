@@ -53,7 +53,7 @@ def read_key(pasted: str, now_ns: int) -> PersonalKey:
     if "PRIVATE KEY" in pasted or "PuTTY-User-Key-File" in pasted:
         raise errors.InvalidArgument(
             "key: this is a private key, which must stay with you; it was not stored. "
-            "Give the public one, from the file whose name ends in .pub"
+            "Specify the public one, from the file whose name ends in .pub"
         )
     text = pasted[:_TEXT_CHARS_MAX].replace("\ufeff", "").replace("\r\n", "\n")
     words = (_RFC_4716.sub("", text) if "BEGIN SSH2" in text else text).split()

@@ -54,7 +54,7 @@ class BatchTokenCipher:
         if len(shown) > SHOWN_MAX:
             raise errors.InvalidArgument(
                 f"the batch token would be too large (limit {SHOWN_MAX} characters): "
-                "give it fewer policies or less meta"
+                "use fewer policies or less metadata"
             )
         return shown
 

@@ -52,7 +52,7 @@ def set_(
     It counts what is there, while the directory stays in use. Quotas cannot be nested.
     """
     if size_bytes is None and inodes is None:
-        raise click.UsageError("give --bytes, --inodes or both")
+        raise click.UsageError("specify --bytes, --inodes or both")
     quota = request(settings, "quota.set", path=directory, bytes=size_bytes, inodes=inodes).result
     if as_json:
         print_json(for_json(quota))

@@ -130,7 +130,7 @@ def _patch_of_current_branch(tracker: TrackerClient) -> int:
         listed = ", ".join(map(str, sorted(numbers)))
         raise Failure(
             f"the branch {safe(branch)} has several open patches: {listed}",
-            advice="give the number of the patch that you mean",
+            advice="specify the number of the patch that you mean",
         )
     if not tracker.as_json:
         click.echo(f"aspen: using patch {numbers[0]}, from the branch {safe(branch)}", err=True)
@@ -148,7 +148,7 @@ def with_text(what: str) -> Callable[[Callback], Callback]:
         @wraps(callback)
         def call(tracker: TrackerClient, message: str | None, file: IO[bytes] | None, **given: Any) -> None:
             if message is not None and file is not None:
-                raise click.UsageError("give --message or --file, not both")
+                raise click.UsageError("specify --message or --file, not both")
             callback(tracker, text=message if file is None else read_text(file), **given)
 
         file = click.option(

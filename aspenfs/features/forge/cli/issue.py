@@ -162,7 +162,7 @@ def _entry(entry: Mapping[str, Any]) -> str:
 def comment(tracker: TrackerClient, number: int, text: str | None, replace: int | None) -> None:
     """Add a comment."""
     if text is None:
-        raise click.UsageError("give the comment with --message or --file")
+        raise click.UsageError("specify the comment with --message or --file")
     stored = tracker.ask("comment", number=number, text=text, replace=replace).result
     tracker.print(stored, f"{tracker.kind} {number}: comment {stored['number']}")
 
@@ -177,7 +177,7 @@ def edit(
 ) -> None:
     """Change the title or the description."""
     if title is None and text is None:
-        raise click.UsageError("give --title, --message or --file")
+        raise click.UsageError("specify --title, --message or --file")
     expected = {} if if_title is None else {"title": if_title}
     _change(tracker, "edit", "title", number=number, title=title, body=text, expected=expected)
 

@@ -19,7 +19,7 @@ _revision = click.option(
 
 def _required(text: str | None) -> str:
     if text is None:
-        raise click.UsageError("give the comment with --message or --file")
+        raise click.UsageError("specify the comment with --message or --file")
     return text
 
 

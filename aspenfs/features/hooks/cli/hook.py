@@ -177,7 +177,7 @@ def put(settings: GlobalOptions, /, name: str, file: IO[bytes] | None, **options
     """
     has_options = any(value not in (None, ()) for value in options.values())
     if (file and has_options) or (not file and not options["on"]):
-        raise click.UsageError("give either --file, or --on and a handler")
+        raise click.UsageError("specify either --file, or --on and a handler")
     text = _read(file) if file else _declaration(options)
     is_new = _ask(settings, "put", name=name, text=text).result
     click.echo(f"{'declared' if is_new else 'replaced'} {name}")
@@ -334,7 +334,7 @@ def dry_run(
 ) -> None:
     """Show the past events that a hook matches; run nothing."""
     if (name is None) == (file is None):
-        raise click.UsageError("give either NAME or --file")
+        raise click.UsageError("specify either NAME or --file")
     text = _read(file) if file else _ask(settings, "get", name=name).result
     declared = {} if file else {"name": name}
     answer = _ask(settings, "dry_run", text=text, revision=revision or 0, limit=limit, **declared)

@@ -40,7 +40,7 @@ async def guard(space: KeySpace, status: Callable[[], Mapping[str, Any]], call: 
         # A pasted path such as kv/app/ would close a new directory, and leave app/ open.
         raise errors.InvalidArgument(
             f"there is no directory {shown_path(prefix)}, so nothing was changed: "
-            "give the beginning of the keys, or create that directory first"
+            "specify the beginning of the keys, or create that directory first"
         )
     warnings = list((still_closed if opens else still_open)(keys, prefix))
     warnings += [] if opens else open_ports(store)

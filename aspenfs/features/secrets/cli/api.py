@@ -56,7 +56,7 @@ def _fields_of(word: str) -> dict[str, Any]:
         raise click.UsageError(f"{word!r} must have the form NAME=VALUE")
     if name.startswith("{") or (not equals and re.search(r"[./]", name) and os.path.exists(name)):
         raise click.UsageError(
-            f"give NAME=VALUE or NAME=@FILE, or a JSON object as @FILE or -; {_OTHER_FILES}"
+            f"specify NAME=VALUE or NAME=@FILE, or a JSON object as @FILE or -; {_OTHER_FILES}"
         )
     if not equals:
         return {name: click.prompt(name, hide_input=True, err=True)}

@@ -243,7 +243,7 @@ class _KeyRequest:
     async def _roll_back(self, report: Report, gate: Gate, *, is_dry_run: bool) -> None:
         params = self._given
         if len(params.keys() & _TARGETS) > 1 or ("first" in params) != ("last" in params):
-            raise errors.InvalidArgument("give only one of to_ns, revision, first with last, and deleted")
+            raise errors.InvalidArgument("specify only one of to_ns, revision, first with last, and deleted")
         numbers = {name: fields.integer(params, name) for name in ("to_ns", "revision") if name in params}
         if any(number < 0 for number in numbers.values()):
             raise errors.InvalidArgument("to_ns and revision cannot be negative")

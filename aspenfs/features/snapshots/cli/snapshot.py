@@ -80,7 +80,7 @@ def _translate(settings: GlobalOptions, given: str, *times: str | None, destroys
     if not _TREES.match(path):
         advice = _PATHS_HELP
         if path.startswith(".snapshots/"):
-            advice = "Give the snapshot's name, and the path as it is outside of .snapshots."
+            advice = "Specify the snapshot's name, and the path as it is outside of .snapshots."
         raise Failure(f"{given!r} is not in files/, kv/ or forge/", advice=advice, name="InvalidArgument")
     return os.fsencode(path)
 
@@ -187,7 +187,7 @@ def list_(settings: GlobalOptions, no_space: bool, as_json: bool) -> None:
 def delete(settings: GlobalOptions, names: tuple[str, ...], everything: bool, as_json: bool) -> None:
     """Delete snapshots permanently. It works on a full disk, and continues if you interrupt it."""
     if everything == bool(names):
-        raise click.UsageError("give the names of snapshots, or --all")
+        raise click.UsageError("specify the names of snapshots, or --all")
     result = _request(settings, "delete", names=list(map(_text, names)), all=everything)
     if as_json:
         print_json(result)

@@ -180,7 +180,7 @@ def test_a_user_logs_in_again_when_the_token_expires(shell, etcd):
     etcd.history.append(MANY)
     etcd.password, etcd.after_page = "se cret", lambda: setattr(etcd, "token", etcd.token + 1)
     login = ("--user", "ann", "--password-file", "-")
-    assert "give --user" in shell("kv", "import", etcd.address, code=1).stderr
+    assert "specify --user" in shell("kv", "import", etcd.address, code=1).stderr
     assert "invalid user" in shell("kv", "import", etcd.address, *login, stdin=b"wrong", code=1).stderr
     assert (
         "not contain a password"

@@ -24,7 +24,7 @@ _OTHER_TREES: Final = {
     b"kv": "for keys, use `aspen kv history` and `aspen kv rollback`",
     b"secrets": "for secrets, use `aspen secrets history` and `aspen secrets rollback`",
     b"forge": "for branches, use `aspen forge reflog` and `aspen forge rollback`",
-    b".snapshots": "give the path as it is outside of .snapshots",
+    b".snapshots": "specify the path as it is outside of .snapshots",
 }
 _NO_MOMENT_YET: Final = (
     "it begins within a minute after it is turned on or exported, needs release 0.10.0 on all members, "
@@ -157,7 +157,7 @@ def locate(given: str) -> tuple[History, Names]:
     tree = names[0] if names else b""
     is_subtree = ":/" in mount.source
     if tree == b".snapshots" or (not is_subtree and (not tree or tree in _OTHER_TREES)):
-        advice = _OTHER_TREES.get(tree, f"give a path in {mount.mountpoint}/files")
+        advice = _OTHER_TREES.get(tree, f"specify a path in {mount.mountpoint}/files")
         raise Failure(f"{shown} is not in files/", advice=advice, name="InvalidArgument")
     return History(mount.mountpoint), names
 
@@ -183,5 +183,5 @@ def _advice_outside(given: str, mounts: list[MountInfo]) -> str:
         return "run this command on a member or a client that has the files mounted"
     mountpoints = list(dict.fromkeys(mount.mountpoint for mount in mounts))
     if len(mountpoints) == 1 and given.split("/")[0] == "files":
-        return f"give the path in this host's mount, such as {mountpoints[0]}/{given}"
-    return f"give a path below {' or '.join(mountpoints)}"
+        return f"specify the path in this host's mount, such as {mountpoints[0]}/{given}"
+    return f"specify a path below {' or '.join(mountpoints)}"

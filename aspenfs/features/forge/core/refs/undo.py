@@ -24,7 +24,7 @@ async def undo_change(repository: Repository, change: RefChange, who: Principal,
     if not name.startswith((HEADS, TAGS)):
         raise errors.InvalidArgument(f"{printable_ref(name)} is neither a branch nor a tag")
     if old == new or not all(_ID_START.fullmatch(digits) for digits in (old, new) if digits is not None):
-        raise errors.InvalidArgument("give two different commit ids, each with at least 7 digits")
+        raise errors.InvalidArgument("specify two different commit ids, each with at least 7 digits")
     entries = await reflog.read(repository, [name], reflog.CHANGES_KEPT)
     old = _full_id(old, entries, repository.object_format)
     new = _full_id(new, entries, repository.object_format)

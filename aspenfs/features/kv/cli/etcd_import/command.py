@@ -196,7 +196,7 @@ def _read(source: SourceEtcd, prefix: bytes, spool: IO[bytes], reporter: Progres
             if count < counted:
                 raise Failure(
                     f"{source.address} reported {counted:,} keys but sent {count:,}; nothing was written",
-                    advice="give the address of a member, not that of a proxy",
+                    advice="specify the address of a member, not that of a proxy",
                 )
             return revision, count
         except SourceCompacted:

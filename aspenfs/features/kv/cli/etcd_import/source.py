@@ -23,8 +23,8 @@ PAGE_BYTES: Final = 4 * MIB  # of keys and values that a page aims at
 ANSWER_BYTES_MAX: Final = 64 * MIB  # a larger answer is dropped, and requested again with fewer keys
 _LIMITS: Final = RequestLimits(answer_bytes_max=ANSWER_BYTES_MAX, retried=(503,))
 _ADVICE: Final = {
-    "user name is empty": "give --user",
-    "permission denied": "give a --prefix that the user may read",
+    "user name is empty": "specify --user",
+    "permission denied": "specify a --prefix that the user may read",
     "authentication is not enabled": "leave out --user",
     "CommonName": "etcd's gateway accepts only certificates without a common name; use one, with --user",
     "Not Found": "the import needs etcd 3.4 or later, with enable-grpc-gateway",
@@ -56,7 +56,7 @@ class SourceEtcd:
     def __init__(self, address: str, tls: ssl.SSLContext | None, login: tuple[str, str] | None) -> None:
         url = parse_source(address)
         if url is None or url.auth or url.request_uri != "/":
-            raise click.UsageError("Give one address like https://etcd.example.com:2379, without a user.")
+            raise click.UsageError("Specify one address like https://etcd.example.com:2379, without a user.")
         if url.scheme == "http" and tls is not None:
             raise click.UsageError("--ca and --cert need an address with https://.")
         self.address = f"{url.scheme}://{url.host}:{url.port or 2379}"
@@ -128,9 +128,9 @@ class SourceEtcd:
 
     def _unreachable(self, error: errors.Unavailable) -> Failure:
         if isinstance(error.__cause__, ssl.SSLCertVerificationError):
-            advice = "give etcd's CA with --ca, and an address that matches the server certificate"
+            advice = "specify etcd's CA with --ca, and an address that matches the server certificate"
         elif not isinstance(error.__cause__, ssl.SSLError | ConnectionResetError | HTTPException):
-            advice = "give one of etcd's --listen-client-urls"
+            advice = "specify one of etcd's --listen-client-urls"
         elif self.address.startswith("https:"):
             advice = "use http:// if etcd has no TLS, or give --cert if it requires client certificates"
         else:

@@ -141,7 +141,7 @@ class SshEngine(SpecialPaths):
         is_key_given = bool(private or public)
         if fields.boolean(data, "generate_signing_key", not is_key_given) == is_key_given:
             raise errors.InvalidArgument(
-                "give either generate_signing_key=true, or private_key and public_key"
+                "specify either generate_signing_key=true, or private_key and public_key"
             )
         if is_key_given:
             public_key = keys.read_public(public)
