@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from aspenfs.features.site.web.copy_button import COPY_SCRIPT as COPY_SCRIPT
     from aspenfs.features.site.web.filters import text as text
+    from aspenfs.features.site.web.forms import digest_of as digest_of
     from aspenfs.features.site.web.markup import highlight as highlight
     from aspenfs.features.site.web.markup import revealed as revealed
     from aspenfs.features.site.web.route import SectionRoute as SectionRoute
@@ -30,6 +31,7 @@ else:
         "site": "Site SiteSection",
         "copy_button": "COPY_SCRIPT",
         "filters": "text",
+        "forms": "digest_of",
         "markup": "CpuBudget highlight revealed",
     }
 

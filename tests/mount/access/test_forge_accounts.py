@@ -156,7 +156,7 @@ def test_the_pages_do_the_same(server):
     page = bob.submit(page, "add-key", key=f"{key[:40]}\n{key[40:]} <b>\n")
     assert page.texts("#keys//strong") == ["<b>"]
     assert not bob.submit(page, "remove-key").all("#keys//strong")
-    page = bob.submit(
+    page = bob.confirm(
         page, "create-token", name="ci", scope="read", repositories="bob/*, team/app", ttl="86400"
     )
     token = page.text("#new-token")
@@ -169,21 +169,21 @@ def test_the_pages_do_the_same(server):
     bob.submit(bob.get("/account"), "revoke-token")
     server.git(server.mount.base, "ls-remote", server.url("bob/a", token), fails=True)
     first = bob.get(page.link("Settings"))
-    assert "cannot remove yourself" in bob.submit(first, "access", 400, admins="bbo").text()
-    page = bob.submit(first, "access", writers="bob, @developers ann")
-    assert "somebody else has changed" in bob.submit(first, "access", 409).text()
-    page = bob.submit(page, "rule", refs="main", approvals="2", checks="unit tests\n\nlint")
+    assert "cannot remove yourself" in bob.confirm(first, "access", 400, admins="bbo").text()
+    page = bob.confirm(first, "access", writers="bob, @developers ann, later")
+    assert "somebody else has changed" in bob.submit(first, "access", 409, writers="ann").text()
+    page = bob.confirm(page, "rule", refs="main", approvals="2", checks="unit tests\n\nlint")
     page = bob.submit(page, "general", description="Mine", branch="trunk")
     shown = server.call("forge.show", name="bob/a")
     assert [shown[name] for name in ("readers", "writers", "branch", "description")] == [
-        [], ["bob", "@developers", "ann"], "trunk", "Mine"
+        [], ["bob", "@developers", "ann", "later"], "trunk", "Mine"
     ]  # fmt: skip
     assert [(one["refs"], one["approvals"], one["checks"]) for one in shown["rules"]] == [
         ("refs/heads/main", 2, ["unit tests", "lint"])
     ]
     page = bob.submit(page, "remove-rule")
     assert not server.call("forge.show", name="bob/a")["rules"]
-    page = bob.submit(page, "rule")
+    page = bob.confirm(page, "rule")
     assert server.call("forge.show", name="bob/a")["rules"] == shown["rules"]
     page = bob.get(bob.submit(page, "rename", new_name="bob/b").link("Settings"))
     bob.submit(page, "delete", 400, confirmation="bob/a")
@@ -220,6 +220,7 @@ def test_a_new_password_needs_the_present_one_and_guesses_lock_the_login(server)
     assert "was changed" in change(200, "first-word")
     assert server.mount.aspen("secrets", "list", "auth/token/accessors") == tokens
     sign_in(200, "next-word")
+    page = cy.get("/account")  # the former form has taken effect
     for present in ("first-word", "other-word", "next-word"):
         assert "locked out" in change(400, present)
     sign_in(401, "next-word")

@@ -450,7 +450,7 @@ def test_the_settings_make_a_rule_for_each_branch_and_show_what_it_matches(site:
     made = site.new_token("ann", "--write", work.name)
     site.mount.aspen("secrets", "write", f"sys/policies/acl/{made['policy']}", policy)
     admin = Visitor(site.url).sign_in(made["token"])
-    page = admin.submit(admin.get(f"{address}/-/settings"), "rule", refs="main, mian", approvals="1")
+    page = admin.confirm(admin.get(f"{address}/-/settings"), "rule", refs="main, mian", approvals="1")
     assert page.texts("#rules//summary/code") == ["refs/heads/main", "refs/heads/mian"]
     matches = [text.partition("1 approval ")[2] for text in page.texts("#rules//summary")[:2]]
     assert matches == ["matches refs/heads/main", "matches no branch or tag yet"]
@@ -838,4 +838,4 @@ def test_the_button_of_a_merged_patch_opens_its_revert(site: Site) -> None:
     merged = site.ann.get(f"{address}/-/patches/1")
     assert site.ann.submit(merged, "revert").response.url.endswith("/patches/2")
     site.mount.aspen("patch", "merge", work.name, "2")
-    assert "nothing to revert" in alert(site.ann.submit(merged, "revert", 400))
+    assert "nothing to revert" in alert(site.ann.submit(site.ann.get(merged.response.url), "revert", 400))

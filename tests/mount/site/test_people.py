@@ -401,7 +401,7 @@ def test_the_guest_of_the_manual_sees_only_his_work_until_his_end_date(team):
     team.mount.aspen("identity", "until", "guy", "3s")
     assert wait_for(lambda: team.read("identity/entity/name/guy")["disabled"])
     assert valid(guy) == [False]
-    team.admin.submit(team.admin.submit(page, "remove-end"), "enable")
+    team.admin.submit(team.admin.submit(team.admin.get(address), "remove-end"), "enable")
     assert valid(guy) == [True]
 
 

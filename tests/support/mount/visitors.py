@@ -105,6 +105,12 @@ class Visitor:
         assert page.status == status, page.text() or page.response.text
         return page
 
+    def confirm(self, page: Document, button: str, status: int = 200, **typed: str) -> Document:
+        """Sends a form that is refused with a box to tick, and sends it again with the tick."""
+        refused = self.submit(page, button, 400, **typed)
+        assert refused.all("input[@name='confirmed']"), refused.text()
+        return self.submit(refused, button, status, **typed)
+
     def sign_in(self, token: str) -> "Visitor":
         self.submit(self.get("/sign-in"), "Sign in", token=token)
         return self

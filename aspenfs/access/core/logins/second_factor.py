@@ -97,6 +97,11 @@ class SecondFactors:
         factor, _ = await self._read(name)
         return {"enrolled": factor is not None, "recovery_codes": len(factor.recovery) if factor else 0}
 
+    async def key_digest(self, name: str) -> str:
+        """Returns a text that changes whenever a user sets up another factor; "" without one."""
+        factor, _ = await self._read(name)
+        return hashlib.sha256(factor.key.encode()).hexdigest() if factor else ""
+
     async def reset(self, name: str) -> None:
         await self._storage.commit({_row(name): None})
 

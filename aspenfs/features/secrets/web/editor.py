@@ -41,7 +41,7 @@ class EditorPage:
         self._visit = visit
         self._place = place
         self._is_paste = visit.query.get("tab") == "paste"
-        self._seen = visit.form.get("seen", "")
+        self._seen = visit.shown.get("version")
         self._rows = sent_rows(visit.form)
         self._end = visit.page_number * _STORED_ROWS  # the index after this page's last field
         self._found: SecretVersion | None = None
@@ -136,10 +136,24 @@ class EditorPage:
         is_known = mark_of(former) == self._seen and await place.may_read_version(version)
         return fields_of(former) if is_known else {}
 
+    @property
+    def _drops_deleted_fields(self) -> bool:
+        """Whether the form has promised to keep deleted fields, which only an undelete may bring back."""
+        found = self._found
+        can_be_undeleted = found is not None and not found.version.destroyed
+        has_promised = bool(self._seen) or (self._is_paste and can_be_undeleted)
+        return has_promised and not mark_of(found)
+
     async def _merged(self, changes: FieldChanges, shown: JSON, newest: JSON) -> JSON:
+        if self._drops_deleted_fields:
+            self._visit.require_confirmed(
+                "this secret is deleted, so saving would drop its other fields: undelete it and save again, "
+                "or tick the box to do without them",
+                "Save only what I have typed, without the other fields",
+            )
+            self._seen = ""
+            shown = {}
         try:
-            if self._seen and not mark_of(self._found):
-                raise errors.Conflict("somebody else has deleted this secret meanwhile")
             if not changes.applied_to(newest):
                 raise errors.InvalidArgument("a secret needs at least one field, so nothing was saved")
             return await trio.to_thread.run_sync(changes.merged, shown, newest)

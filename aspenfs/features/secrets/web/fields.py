@@ -16,7 +16,7 @@ from aspenfs.features.secrets.core.kv.versions import SecretVersion
 from aspenfs.features.secrets.web import copying, revealing
 from aspenfs.features.secrets.web.field_rows import field_name
 from aspenfs.features.secrets.web.pasted_env import pasted_warnings
-from aspenfs.features.secrets.web.places import SecretPlace, mark_of
+from aspenfs.features.secrets.web.places import SecretPlace, mark_of, state_of
 from aspenfs.features.secrets.web.revealing import fields_of
 from aspenfs.features.site.api import Visit, WebPage, number, redirect
 
@@ -57,6 +57,7 @@ class FieldsPage:
             "is_outdated": bool(version and self._may_read and version.number != version.metadata.current),
             "is_destroyed": bool(version and version.version.destroyed),
             "seen": mark_of(version) if self._may_read else "",
+            "state": self._state,
             "revealed": {name: self._shown(revealed[name]) for name in page["rows"] if name in revealed},
             "pasted_warnings": pasted_warnings(visit.query.get("lines", "")),
             "has_versions": place.has_versions,
@@ -71,6 +72,10 @@ class FieldsPage:
             "secret_fields.html", place.heading(visit) | page | values, status, script, fetches=True
         )
 
+    @property
+    def _state(self) -> str:
+        return state_of(self._found) if self._may_read else ""
+
     def _shown(self, value: Any) -> JSON:
         text, is_json = revealing.as_text(value)
         return {
@@ -83,6 +88,10 @@ class FieldsPage:
     async def _act(self) -> Response:
         place = self._place
         verb, _, field = self._visit.form.get("action", "").partition(":")
+        if verb in ("delete", "erase", "undelete"):
+            self._visit.shown.require_unchanged("this secret", version=self._state)
+        else:
+            self._visit.took_effect = False  # the other buttons only read, although some redirect
         match verb:
             case "reveal":
                 return self._to_page(
@@ -93,11 +102,9 @@ class FieldsPage:
             case "download":
                 return await self._download(field)
             case "delete":
-                self._require_unchanged()
                 await place.request(SecretsOperation.DELETE, "data")
                 return self._to_page(done="deleted")
             case "erase" if place.has_versions:
-                self._require_unchanged()
                 await place.request(SecretsOperation.DELETE, "metadata")
                 return self._to_page(done="erased")
             case "undelete" if self._found and place.has_versions:
@@ -107,11 +114,6 @@ class FieldsPage:
 
     def _to_page(self, **query: object) -> Response:
         return redirect(f"{self._place.address}?{urlencode(query)}")
-
-    def _require_unchanged(self) -> None:
-        newest = mark_of(self._found)
-        if self._visit.form.get("seen", newest) != newest:
-            raise errors.Conflict("somebody else has changed this secret meanwhile, so it was not deleted")
 
     async def _ticket(self, field: str) -> str:
         """Returns the ticket that reveals one field, or all."""

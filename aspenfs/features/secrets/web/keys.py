@@ -31,7 +31,7 @@ _BINARY: Final = re.compile(rb"[\0-\x08\x0e-\x1a]")
 
 
 class KeyPage:
-    """Answers one request. A form's `seen` is the revision that it has shown, or 0 for an absent key."""
+    """Answers one request. Its forms declare the revision that they show, which is 0 for an absent key."""
 
     def __init__(self, visit: Visit, place: KeyPlace, tree: KVTree) -> None:
         self._visit = visit
@@ -59,7 +59,7 @@ class KeyPage:
         try:
             return redirect(f"{address_of(self._name, 'keys', is_value=True)}?done={await self._act()}")
         except errors.AspenError as error:
-            return self._page(is_overtaken=isinstance(error, errors.Conflict)).refused(error)
+            return self._page().refused(error)
 
     def _value(self, revision: int) -> bytes:
         for value in self._store.past_values(self._key):
@@ -68,9 +68,8 @@ class KeyPage:
                 return value.record.value
         raise errors.NotFound("this value is no longer kept")
 
-    def _page(self, *, is_overtaken: bool = False) -> WebPage:
+    def _page(self) -> WebPage:
         now = self._store.get(self._key)
-        form = self._visit.form
         revision = now.mod_revision if now else 0
         may_write = self._authorizer.may(
             SecretsOperation.UPDATE if now else SecretsOperation.CREATE, self._path
@@ -83,7 +82,6 @@ class KeyPage:
         values |= {
             "now": now and _shown(self._name, now, written_ns(now)),
             "is_link": now is not None and now.attributes.get(TYPE) == SYMLINK,
-            "seen": revision if is_overtaken else form.get("seen", revision),
             "may_delete": self._authorizer.may(SecretsOperation.DELETE, self._path),
         }
         return WebPage(
@@ -104,15 +102,7 @@ class KeyPage:
         form = self._visit.form
         now = self._store.get(self._key)
         revision = now.mod_revision if now else 0
-        if number(form, "seen", revision) != revision:
-            advice = (
-                "Your text is below: save it again to overwrite that change"
-                if "body" in form
-                else "Nothing was done"
-            )
-            raise errors.Conflict(
-                f"somebody else has {'changed' if now else 'deleted'} this key meanwhile. {advice}"
-            )
+        self._visit.shown.require_unchanged("this key", revision=revision)
         if form.get("action") == "delete":
             await self._authorizer.request(SecretsOperation.DELETE, self._path)
             return "deleted"

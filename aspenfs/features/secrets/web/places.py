@@ -252,6 +252,13 @@ def mark_of(found: SecretVersion | None) -> str:
     return f"{found.number}.{found.version.created_ns}" if found and found.value else ""
 
 
+def state_of(found: SecretVersion | None) -> str:
+    """Returns what a button declares of the version that its page shows, which may be a deleted one."""
+    if found is None:
+        return ""
+    return f"{found.number}.{found.version.created_ns} {'readable' if found.value else 'deleted'}"
+
+
 def require_recent(visit: Visit) -> None:
     """Guards the editor. `section.py` leads the other forms of a secret through the sign-in."""
     if not visit.is_recent:

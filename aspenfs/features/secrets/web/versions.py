@@ -10,7 +10,7 @@ from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.features.secrets.core.kv.field_changes import FieldChanges
 from aspenfs.features.secrets.core.kv.rollback import SecretRollback
 from aspenfs.features.secrets.core.kv.rows import SecretValue
-from aspenfs.features.secrets.web.places import SecretPlace, mark_of
+from aspenfs.features.secrets.web.places import SecretPlace, state_of
 from aspenfs.features.site.api import Visit, WebPage, number, redirect
 from aspenfs.stored.actions import RESTORED, UNCHANGED
 from aspenfs.stored.rollback import Outcome
@@ -37,9 +37,7 @@ async def _roll_back(visit: Visit, place: SecretPlace) -> str:
         return (await place.authorizer.request(operation, path, data)).data
 
     place.authorizer.require(SecretsOperation.UPDATE, place.path(place.name))
-    newest = mark_of(await place.versions.read(place.name))
-    if visit.form.get("seen", newest) != newest:
-        raise errors.Conflict("somebody else has changed this secret meanwhile, so it was not rolled back")
+    visit.shown.require_unchanged("this secret", version=state_of(await place.versions.read(place.name)))
     return result_of(await SecretRollback(request, place.mount, place.name).to(number(visit.form, "action")))
 
 
@@ -70,7 +68,7 @@ async def _page(visit: Visit, place: SecretPlace) -> WebPage:
     values = {
         "rows": rows,
         "newest": metadata["current_version"],
-        "seen": mark_of(await place.versions.read(place.name)),
+        "newest_state": state_of(await place.versions.read(place.name)),
         "may_write": place.may(SecretsOperation.UPDATE),
     }
     return WebPage("secret_versions.html", place.heading(visit) | page | values)

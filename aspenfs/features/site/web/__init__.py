@@ -1,7 +1,7 @@
 """The framework for web pages, to which features add their sections.
 
-Start with `site.py`. The daemon handles sign-in, forms and errors. Templates are rendered in child processes
-(`process.py`), which alone import Jinja2, Pygments and markdown-it-py.
+Start with `site.py`. The daemon handles sign-in, forms (`forms.py`, `sent_forms.py`) and errors. Templates
+are rendered in child processes (`process.py`), which alone import Jinja2, Pygments and markdown-it-py.
 
 A thread would not do, since a lexer's regular expression can hold the interpreter lock for minutes. The pages
 have these defences:

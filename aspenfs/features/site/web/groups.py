@@ -19,6 +19,7 @@ from aspenfs.access.service import invitations
 from aspenfs.access.service.holders import names_for
 from aspenfs.access.service.rights.rpc import POLICY_PATH
 from aspenfs.features.site.web import person_rights
+from aspenfs.features.site.web.forms import digest_of
 from aspenfs.features.site.web.site import Site, SiteSection
 from aspenfs.features.site.web.visit import Visit, WebPage, no_page, redirect
 
@@ -26,7 +27,7 @@ _ENTITIES: Final = "identity/entity/id/"
 _GROUPS: Final = "identity/group/id/"
 _EDITS: Final = ("identity/group", "identity/lookup/group")  # what identity/group/edit checks
 _IN_MENU: Final = {"section": "people"}  # they have no entry of their own
-_REFUSALS: Final = (errors.InvalidArgument, errors.NotPermitted, errors.UpgradeNeeded)
+_REFUSALS: Final = (errors.InvalidArgument, errors.NotPermitted, errors.Stale, errors.UpgradeNeeded)
 
 
 class GroupPages:
@@ -82,6 +83,7 @@ class GroupPages:
         names = await names_for(self._core, authorizer.subject, page["rows"]) if may_see_names else {}
         is_editable = may_edit and may_see_names and group["type"] == "internal"
         is_administrators = group["name"] == ADMINISTRATORS
+        rights = await self._rights(authorizer, group)
         values = {
             "group": group,
             "labels": people_labels(names),
@@ -91,20 +93,27 @@ class GroupPages:
             "is_recent": visit.is_recent,
             "kept_id": authorizer.identity.person.id if is_administrators else "",
             "others": [],
-            "rights": None,
+            "rights": rights,
+            "rights_digest": _rights_digest(group, rights),
         }
         if is_editable:
             other_ids = set(index.below(ENTITY)) - set(group["member_entity_ids"])
             values["others"] = sorted(map(index.name_of, other_ids))
-        if authorizer.may_sudo(SecretsOperation.READ, POLICY_PATH):
-            values["rights"] = await person_rights.explained(opened, {"credentials": [group]})
         return WebPage("people_group.html", page | values | _IN_MENU)
+
+    async def _rights(self, authorizer: Authorizer, group: JSON) -> JSON | None:
+        """Returns the group's policies and shares, if the visitor may see them."""
+        if not authorizer.may_sudo(SecretsOperation.READ, POLICY_PATH):
+            return None
+        return await person_rights.explained(self._core.opened(), {"credentials": [group]})
 
     async def _change_members(self, visit: Visit, authorizer: Authorizer, group: JSON) -> None:
         invitations.check_group(self._core, group["name"])
         match visit.form.get("action"):
             case "add":
                 authorizer.require(SecretsOperation.LIST, _ENTITIES)
+                rights = _rights_digest(group, await self._rights(authorizer, group))
+                visit.shown.require_unchanged("what this group may do", rights=rights)
                 name = visit.form.get("member", "").strip()[: NAME_BYTES_MAX + 1]
                 id_ = name and self._core.opened().identities.index.named(ENTITY, name)
                 if not id_:
@@ -117,3 +126,8 @@ class GroupPages:
         await authorizer.request(
             SecretsOperation.UPDATE, "identity/group/edit", {"name": group["name"], **change}
         )
+
+
+def _rights_digest(group: JSON, rights: JSON | None) -> str:
+    """Returns a digest of what the group's page shows that a new member would get."""
+    return digest_of(group["id"], group["policies"], group["parent_group_ids"], rights)

@@ -71,6 +71,7 @@ class InvitationPages:
         if form.get("action") != "without-factor":
             chosen |= {"key": form.get(_KEY, ""), "code": form.get("one_time_password", "")}
         result = await self._request(visit, "accept", chosen)
+        visit.took_effect = True
         codes = "\n".join(result["recovery_codes"])
         values = {
             "name": invitation["username"],

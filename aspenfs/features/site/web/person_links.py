@@ -17,6 +17,7 @@ from aspenfs.access.core.identity.names import ENTITY, UNIX, is_generated
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.access.service import invitations, link_preview
+from aspenfs.features.site.web.forms import digest_of
 from aspenfs.features.site.web.visit import Visit, WebPage, redirect
 
 ACTIONS: Final = ("preview-link", "link")
@@ -74,7 +75,9 @@ async def answer(
     name = opened.identities.index.name_of(person["id"])
     moves = (await link_preview.preview(core, by, {"name": name, "login": login}))["moves"]
     if visit.form["action"] == "preview-link":
-        return WebPage("link.html", {"person": person, "candidate": candidate, "moves": moves})
+        values = {"person": person, "candidate": candidate, "moves": moves, "moves_digest": digest_of(moves)}
+        return WebPage("link.html", values)
+    visit.shown.require_unchanged("the list of rights that move", moves=digest_of(moves))
     method, _, alias = login.partition(":")
     accessor = UNIX if method == "unix" else (await opened.mounts.table())[f"auth/{method}"].accessor
     change = {"name": name, "aliases": [f"{accessor}:{alias}"]}

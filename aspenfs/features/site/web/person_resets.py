@@ -13,6 +13,7 @@ from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.service import invitations, revocation
 from aspenfs.access.service.invitations import PasswordLogin
 from aspenfs.features.site.web.copy_button import COPY_SCRIPT
+from aspenfs.features.site.web.forms import digest_of
 from aspenfs.features.site.web.visit import Visit, WebPage
 
 ACTIONS: Final = ("invite-again", "reset-factor", "end-login")
@@ -25,6 +26,10 @@ async def answer(core: AccessCore, by: CallerCredentials, visit: Visit, person: 
     wanted = {"name": person["id"]}
     if action == "end-login":
         wanted["accessor"] = visit.form.get("accessor", "")
+    else:
+        present = await states(core, person, visit.form.get("login", ""))
+        subject = "their second factor" if action == "reset-factor" else "their password or link"
+        visit.shown.require_unchanged(subject, credential=present.get(action, ""))
     values = {"person": person, "action": action, "is_question": False, "outcome": None}
     if choice in ("ask", "yes"):  # also for yes, so that a missing right refuses the reset too
         preview, _ = await revocation.call_and_collect(core, by, "identity.preview-sign-out", wanted)
@@ -42,9 +47,25 @@ async def answer(core: AccessCore, by: CallerCredentials, visit: Visit, person: 
         )
     if signs_out:
         values["outcome"], _ = await revocation.call_and_collect(core, by, "identity.sign-out", wanted)
+    visit.took_effect = True
     if action == "invite-again":
         return WebPage("invited.html", values, script=COPY_SCRIPT)
     return WebPage("sign_out.html", values)
+
+
+async def states(core: AccessCore, person: JSON, login: str) -> dict[str, str]:
+    """Returns, by the action of each reset, a digest of what it would replace. An unknown login has none."""
+    opened = core.opened()
+    entity = await opened.personal.get(person["id"])
+    users = (await opened.logins.passwords_of(entity)).get(login)
+    if users is None:
+        return {}
+    user = PasswordLogin.parse(login).user
+    link_ns = entity.invitation.created_ns if entity.invitation else 0
+    return {
+        "invite-again": digest_of(await users.salt_of(user), link_ns),
+        "reset-factor": await users.factors.key_digest(user),
+    }
 
 
 def with_link(visit: Visit, made: JSON, address: LoginAddress) -> JSON:

@@ -15,6 +15,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from aspenfs import errors
+from aspenfs.features.site.web.forms import ShownState
 from aspenfs.limits import HTTP_QUERY_FIELDS_MAX
 from aspenfs.web.connection import HttpPeer
 from aspenfs.web.worker import client_of
@@ -92,6 +93,11 @@ class Visit:
     is_admitted: bool = False
     audits_itself: bool = False
     concealed: ConcealedTexts = field(default_factory=ConcealedTexts)
+    shown: ShownState = field(default_factory=lambda: ShownState({}))
+    # Whether the form has changed something, and so must not be carried out again. Unless its handler sets
+    # this, a redirect means that it has, and any other answer that it has not.
+    took_effect: bool | None = None
+    to_confirm: str = ""  # see `require_confirmed`
     # By section: what gives the number beside its title in the menu. `SiteSection.identify` adds them.
     menu_counters: dict[str, Callable[[], Awaitable[int | None]]] = field(default_factory=dict)
 
@@ -170,6 +176,16 @@ class Visit:
             _ = urlsplit(self.origin).port
         except ValueError:
             raise errors.InvalidArgument("the header Host must be a name or an address, and a port") from None
+
+    def require_confirmed(self, refusal: str, choice: str) -> None:
+        """Raises InvalidArgument with `refusal`, unless the form has ticked the box with the label `choice`.
+
+        The refused form offers that box by the macro `confirmation`. `choice` must name what it confirms, as
+        in "Create the group @ops", so that it does not hold for another name that is typed afterwards.
+        """
+        if self.form.get("confirmed") != choice:
+            self.to_confirm = choice
+            raise errors.InvalidArgument(refusal)
 
     def check_origin(self) -> None:
         """Raises NotPermitted unless the browser reports that a page of this origin sent the request.

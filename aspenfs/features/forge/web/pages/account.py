@@ -1,12 +1,15 @@
 """The page /account, with its forms for name and address, SSH keys, sessions, tokens and password."""
 
 import re
+from contextlib import suppress
 from typing import Any, Final
 
+import trio
 from starlette.responses import Response
 
 from aspenfs import errors
 from aspenfs.access.core.router import CallerCredentials
+from aspenfs.features.forge.core import scopes
 from aspenfs.features.forge.service import accounts
 from aspenfs.features.forge.service.requester import Requester
 from aspenfs.features.forge.web.authentication import Visitor
@@ -71,6 +74,11 @@ async def answer(visit: Visit, visitor: Visitor) -> WebPage | Response:
     if action == "create-token":
         params[form.get("scope", "")] = words_in(form.get("repositories", ""))
     try:
+        if action == "set":
+            account = await accounts.show(requester, {})
+            params = dict(visit.shown.edits(full_name=account["full_name"], email=account["email"]))
+        if action == "create-token":
+            await _confirm_empty_scopes(visit, requester, params[form.get("scope", "")])
         if action == "change-password":
             await accounts.CHANGE_PASSWORD(requester, params)
             return redirect("/account?changed=password")
@@ -79,8 +87,34 @@ async def answer(visit: Visit, visitor: Visitor) -> WebPage | Response:
         return (await _page(visit, requester)).refused(error)
     if action != "create-token":
         return redirect(f"/account#{place}")
+    visit.took_effect = True
     form.clear()
     return await _page(visit, requester, result["token"])  # a redirection would have to carry the token
+
+
+async def _confirm_empty_scopes(visit: Visit, requester: Requester, patterns: list[str]) -> None:
+    """Asks before a token gets a repository or folder that matches nothing that its owner may read."""
+    paths = scopes.capabilities(patterns[: accounts.PATTERNS_MAX], (), ())
+    checked = [path.removeprefix(f"{scopes.PATH}/") for path in paths]
+    unmatched = ", ".join([pattern for pattern in checked if not await _has_match(requester, pattern)])
+    if unmatched:
+        visit.require_confirmed(
+            f"you have no repository that matches {unmatched}: correct that, or tick the box to go ahead",
+            f"Create it although nothing matches {unmatched} yet",
+        )
+
+
+async def _has_match(requester: Requester, pattern: str) -> bool:
+    if pattern == "*":
+        return True
+    forge = requester.service.forge
+    names = await forge.all_names(pattern.removesuffix("/*")) if pattern.endswith("/*") else [pattern]
+    for name in names:
+        with suppress(errors.NotFound, errors.Stale):
+            if requester.may_read(forge.find(name)):
+                return True
+        await trio.lowlevel.checkpoint()
+    return False
 
 
 async def _page(visit: Visit, requester: Requester, new_token: str = "") -> WebPage:

@@ -1,7 +1,7 @@
 """Handles the forms on the page of an issue or patch. The tracker checks the permissions.
 
-Each form includes what its page showed: `head` and `target` for reviews and merges, `former_*` for edits. So
-nobody approves a commit, or overwrites a text, without having seen it.
+An edit declares the text that it began with (`Visit.shown`). A review or merge passes the `head` and `target`
+of its page to the tracker. So nobody approves a commit, or overwrites a text, without having seen it.
 """
 
 from aspenfs import errors
@@ -31,13 +31,13 @@ async def perform(repository_visit: RepositoryVisit, item: TrackerItem) -> str:
     """
     who = repository_visit.visitor.author(repository_visit.repository)
     form = repository_visit.visit.form
+    field_count = len(form)
     try:
         fragment = await _perform(repository_visit, item, who, form)
-    except errors.Stale:
-        # The refusal shows the newer text, so the next attempt may replace it.
-        form.pop("former_title", None)
-        form.pop("former_body", None)
-        raise
+    finally:
+        # A text leaves the form once it is stored, and a refusal of the next step does not undo that.
+        repository_visit.visit.took_effect = len(form) < field_count
+    repository_visit.visit.took_effect = True
     if " " not in form["action"]:  # else it has named the field of a thread
         form.pop(unsent.BODY, None)
     del form["action"]
@@ -79,6 +79,7 @@ async def _perform(
     tracker = repository_visit.tracker
     body = form.get("body", "")
     head = form.get("head", "")
+    shown = repository_visit.visit.shown
     action, _, field = form.get("action", "").partition(" ")
     match action:
         case "comment":
@@ -93,21 +94,31 @@ async def _perform(
         case "close" | "reopen":
             await _set_state(repository_visit, item, who, form, CLOSED if action == "close" else OPEN)
         case "edit":
-            expected = {field: form.get(f"former_{field}", "") for field in ("title", "body")}
-            await tracker.edit(item.number, who, title=form.get("title", ""), body=body, expected=expected)
+            present = {"title": item.title, "body": tracker.body(item.number)}
+            edits = shown.edits(**present)
+            expected = {name: present[name] for name in edits}
+            await tracker.edit(
+                item.number, who, title=edits.get("title"), body=edits.get("body"), expected=expected
+            )
         case "edit-comment":
-            comment = number(form, "comment")
-            await tracker.edit_comment(item.number, comment, who, body, form.get("former_body", ""))
-            return f"#comment-{comment}"
+            comment = tracker.comment(item.number, number(form, "comment"))
+            if shown.edits(body=comment.text):
+                await tracker.edit_comment(item.number, comment.number, who, body, comment.text)
+            return f"#comment-{comment.number}"
         case "labels" | "assignees" | "reviewers":
             await _change_names(repository_visit, item, who, form, action)
         case "retarget":
-            expected = {"target": form.get("former_target", "")}
-            await tracker.edit(item.number, who, target=form.get("new_target", ""), expected=expected)
+            if shown.edits(new_target=item.branch):
+                await tracker.edit(
+                    item.number, who, target=form["new_target"], expected={"target": item.branch}
+                )
         case "draft" | "ready":
             await tracker.edit(item.number, who, draft=action == "draft")
         case "dismiss":
-            await tracker.dismiss(item.number, who, form.get("reviewer", ""))
+            reviewer = form.get("reviewer", "")
+            review_ns = next((review.created_ns for review in item.reviews if review.author == reviewer), 0)
+            shown.require_unchanged("that review", review=review_ns)
+            await tracker.dismiss(item.number, who, reviewer)
             return "#merge"
         case "merge":
             await _merge(repository_visit, item, who, form)
@@ -168,8 +179,8 @@ async def _change_names(
 ) -> None:
     """Applies the visitor's changes to the labels, assignees or reviewers, and keeps those of others."""
     tracker = repository_visit.tracker
-    old = names_in(form.get(f"former_{field}", ""))
-    new = names_in(form.get(field, ""))
+    old = names_in(repository_visit.visit.shown.get(field))
+    new = names_in(form[field]) if field in form else old
     changes = {"labels": tracker.label, "assignees": tracker.assign, "reviewers": tracker.request_review}
     await changes[field](item.number, who, add=sorted(new - old), remove=sorted(old - new))
 

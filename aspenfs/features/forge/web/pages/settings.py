@@ -1,7 +1,6 @@
 """The forms that create a repository, and that change its settings, access and rules."""
 
-import hashlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from typing import Any
 from urllib.parse import quote
@@ -19,6 +18,9 @@ from aspenfs.features.forge.core.policy import (
     change_settings,
     ref_pattern,
 )
+from aspenfs.features.forge.core.ports import ANONYMOUS
+from aspenfs.features.forge.core.refs.reflog import change_count
+from aspenfs.features.forge.core.tracker.items import KINDS
 from aspenfs.features.forge.service.guest_shares import GuestShares
 from aspenfs.features.forge.service.management import METHODS
 from aspenfs.features.forge.service.requester import Requester, advice_for
@@ -26,7 +28,7 @@ from aspenfs.features.forge.service.rpc import describe_matches
 from aspenfs.features.forge.web.authentication import Visitor
 from aspenfs.features.forge.web.pages.account import REFUSALS, requester_of, words_in
 from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
-from aspenfs.features.site.api import Visit, WebPage, no_page, number, redirect
+from aspenfs.features.site.api import Visit, WebPage, digest_of, no_page, number, redirect
 
 
 async def new_repository(visit: Visit, visitor: Visitor) -> WebPage | Response:
@@ -61,8 +63,6 @@ async def answer(repository_visit: RepositoryVisit) -> WebPage | Response:
             result = await _perform(repository_visit, requester, repository_visit.visit.form)
             return redirect(result) if isinstance(result, str) else result
         except REFUSALS as error:
-            if isinstance(error, errors.Stale):
-                repository_visit.visit.form.clear()  # so that the page shows the policy as it is now
             return (await _page(repository_visit)).refused(error)
     return await _page(repository_visit)
 
@@ -79,20 +79,46 @@ async def _page(repository_visit: RepositoryVisit, removed: RefRule | None = Non
     return repository_visit.page(
         "settings.html",
         "settings",
-        roles={role: getattr(settings, role) for role in ROLES},
+        general=_general_fields(repository_visit),
+        roles=_role_fields(settings),
         missing_shares=await GuestShares(visitor.service.secrets).missing(settings),
         meanings=policy_file.MEANINGS,
-        rules=[asdict(rule) for rule in settings.rules],
+        rules=[_rule_fields(rule) for rule in settings.rules],
         matches=[await describe_matches(repository_visit.repository, rule) for rule in settings.rules],
-        removed=removed and asdict(removed),
-        edition_seen=_edition(settings),
+        is_rule_removed=removed is not None,
+        new_rule=_rule_fields(removed or RefRule("", fast_forward=True)),
+        repository_id=repository_visit.repository.id.hex(),
+        contents=_contents(repository_visit),
         may_delete=visitor.may_manage(repository_visit.repository, SecretsOperation.DELETE),
     )
 
 
-def _edition(settings: RepositorySettings) -> str:
-    """Returns a digest of the policy, by which a form notices that somebody has changed it meanwhile."""
-    return hashlib.sha256(policy_file.render(settings).encode()).hexdigest()
+def _general_fields(repository_visit: RepositoryVisit) -> dict[str, str]:
+    return {
+        "description": repository_visit.repository.settings.description,
+        "branch": printable_ref(repository_visit.default_ref.removeprefix(HEADS)),
+    }
+
+
+def _role_fields(settings: RepositorySettings) -> dict[str, str]:
+    return {role: ", ".join(getattr(settings, role)) for role in ROLES}
+
+
+def _rule_fields(rule: RefRule) -> dict[str, str]:
+    return {
+        "refs": rule.refs,
+        "who": ", ".join(rule.who),
+        "approvals": str(rule.approvals),
+        "reviewers": ", ".join(rule.reviewers),
+        "checks": "\n".join(rule.checks),
+        "fast_forward": "on" if rule.fast_forward else "",
+    }
+
+
+def _contents(repository_visit: RepositoryVisit) -> str:
+    """Returns a digest that changes with each push, and with each new issue or patch."""
+    item_counts = [sum(repository_visit.tracker.counts(kind).values()) for kind in KINDS]
+    return digest_of(change_count(repository_visit.repository), item_counts)
 
 
 async def _perform(
@@ -100,54 +126,133 @@ async def _perform(
 ) -> str | WebPage:
     """Carries out a form, and returns the page that shows the result, or its address."""
     settings = repository_visit.repository.settings
-    action = form.get("action", "")
+    shown = repository_visit.visit.shown
+    address = f"{repository_visit.base}/settings"
     params: dict[str, Any] = {"name": settings.name}
-    match action:
+    # The repository may have been deleted, and another one may have its name by now.
+    shown.require_unchanged("this repository", repository=repository_visit.repository.id.hex())
+    match form.get("action"):
         case "general":
-            params["description"], branch = form.get("description", ""), form.get("branch", "").strip()
-            if branch != printable_ref(repository_visit.default_ref.removeprefix(HEADS)):
-                params["branch"] = branch
-            await METHODS["forge.set"](requester, params)
-        case "access" | "rule" | "remove-rule":
-            if form.get("edition") != _edition(settings):
-                raise errors.Stale("somebody else has changed the policy: review it, and try again")
-            wanted = change_settings(settings, _policy_change(settings, form))
-            params |= {"text": policy_file.render(wanted), "expected": policy_file.render(settings)}
-            await METHODS["forge.policy"](requester, params)
-            removed = [rule for rule in settings.rules if rule not in wanted.rules]
-            if action == "remove-rule" and removed:
-                return await _page(repository_visit, removed[0])
-            return f"{repository_visit.base}/settings#{'access' if action == 'access' else 'rules'}"
+            if edits := shown.edits(**_general_fields(repository_visit)):
+                params |= {name: text.strip() for name, text in edits.items()}
+                await METHODS["forge.set"](requester, params)
+            return address
+        case "access":
+            await _save_access(repository_visit, requester)
+            return f"{address}#access"
+        case "rule":
+            await _save_rule(repository_visit, requester)
+            return f"{address}#rules"
+        case "remove-rule":
+            return await _page(repository_visit, await _remove_rule(repository_visit, requester))
         case "rename":
-            new_name = check_repository(form.get("new_name", "").strip())
+            if not shown.edits(new_name=settings.name):
+                return address
+            new_name = check_repository(form["new_name"].strip())
             renamed = await METHODS["forge.rename"](requester, params | {"new_name": new_name})
             return _address_after(renamed, new_name)
         case "delete":
             if form.get("confirmation", "").strip() != settings.name:
                 raise errors.InvalidArgument(f"to delete the repository, type its name: {settings.name}")
+            shown.require_unchanged("the content of this repository", contents=_contents(repository_visit))
             await METHODS["forge.delete"](requester, params)
             return "/forge"
-        case _:
-            raise errors.InvalidArgument("unknown form: reload the page")
-    return f"{repository_visit.base}/settings"
+    raise errors.InvalidArgument("unknown form: reload the page")
 
 
-def _policy_change(settings: RepositorySettings, form: Mapping[str, str]) -> dict[str, Any]:
-    """Returns the roles or the rules as a form wants them. Rules are counted from 0; the next one is new."""
-    if form["action"] == "access":
-        return {role: words_in(form.get(role, "")) for role in ROLES}
-    rules = [asdict(rule) for rule in settings.rules]
-    at = number(form, "rule")
-    if form["action"] == "remove-rule":
-        return {"rules": rules[:at] + rules[at + 1 :]}
-    refs = form.get("refs", "").strip()
-    is_kept = at < len(rules) and refs == rules[at]["refs"]  # a stored pattern may have a comma
-    rule = {
+async def _save_access(repository_visit: RepositoryVisit, requester: Requester) -> None:
+    settings = repository_visit.repository.settings
+    edits = repository_visit.visit.shown.edits(**_role_fields(settings))
+    wanted = change_settings(settings, {role: words_in(text) for role, text in edits.items()})
+    added_names = set()
+    for role in edits:
+        kept_names = {*getattr(settings, role), *([ANONYMOUS] if role == "readers" else [])}
+        added_names |= set(getattr(wanted, role)) - kept_names
+    _confirm_unmatched(repository_visit, added_names)
+    await _store_policy(requester, settings, wanted)
+
+
+async def _save_rule(repository_visit: RepositoryVisit, requester: Requester) -> None:
+    """Changes the edited fields of a rule, or adds a rule."""
+    visit = repository_visit.visit
+    settings = repository_visit.repository.settings
+    index = _locate_rule(repository_visit)
+    former = settings.rules[index] if index < len(settings.rules) else RefRule("")
+    fields = _rule_fields(former) | visit.shown.edits(**_rule_fields(former))
+    refs = fields["refs"].strip()
+    is_kept = refs == former.refs  # a stored pattern may have a comma
+    table: dict[str, Any] = {
         "refs": refs if is_kept or not refs else [ref_pattern(name) for name in listed_patterns(refs)],
-        "who": words_in(form.get("who", "")),
-        "fast_forward": "fast_forward" in form,
-        "approvals": number(form, "approvals", 0),
-        "reviewers": words_in(form.get("reviewers", "")),
-        "checks": [line.strip() for line in form.get("checks", "").split("\n") if line.strip()],
+        "who": words_in(fields["who"]),
+        "fast_forward": bool(fields["fast_forward"]),
+        "approvals": number(fields, "approvals", 0),
+        "reviewers": words_in(fields["reviewers"]),
+        "checks": [line.strip() for line in fields["checks"].split("\n") if line.strip()],
     }
-    return {"rules": [*rules[:at], rule, *rules[at + 1 :]]}
+    tables = [asdict(rule) for rule in settings.rules]
+    tables[index : index + 1] = [table]
+    wanted = change_settings(settings, {"rules": tables})
+    unmatched_patterns = []
+    for rule in wanted.rules:
+        is_new_pattern = all(rule.refs != stored.refs for stored in settings.rules)
+        if is_new_pattern and not (await describe_matches(repository_visit.repository, rule))["count"]:
+            unmatched_patterns.append(rule.refs)
+    added_names = {*table["who"], *table["reviewers"]} - {*former.who, *former.reviewers}
+    _confirm_unmatched(repository_visit, added_names, unmatched_patterns)
+    await _store_policy(requester, settings, wanted)
+
+
+async def _remove_rule(repository_visit: RepositoryVisit, requester: Requester) -> RefRule:
+    visit = repository_visit.visit
+    settings = repository_visit.repository.settings
+    index = _locate_rule(repository_visit)
+    if index == len(settings.rules):
+        raise errors.InvalidArgument("there is no such rule: reload the page")
+    removed = settings.rules[index]
+    visit.shown.require_unchanged("this rule", **_rule_fields(removed))
+    tables = [asdict(rule) for rule in (*settings.rules[:index], *settings.rules[index + 1 :])]
+    await _store_policy(requester, settings, change_settings(settings, {"rules": tables}))
+    visit.took_effect = True
+    return removed
+
+
+def _locate_rule(repository_visit: RepositoryVisit) -> int:
+    """Returns the index of the form's rule, or for a new one their count. Raises Stale if it is gone.
+
+    Rules move when an earlier one is removed, so the form's own index tells only where to show it again.
+    """
+    visit = repository_visit.visit
+    rules = [_rule_fields(rule) for rule in repository_visit.repository.settings.rules]
+    shown = {name: visit.shown.get(name) for name in _rule_fields(RefRule(""))}
+    namesakes = [index for index, rule in enumerate(rules) if rule["refs"] == shown["refs"]]
+    unchanged = [index for index in namesakes if rules[index] == shown]
+    index = [*unchanged, *namesakes, len(rules)][0]
+    visit.form["rule"] = str(index)
+    if shown["refs"] and not namesakes:
+        # The refusal shows it in the form for a new rule, with what was typed.
+        visit.form.update(shown | visit.form)
+        raise errors.Stale(f"the rule for {shown['refs']} was removed meanwhile, so nothing was done")
+    return index
+
+
+def _confirm_unmatched(
+    repository_visit: RepositoryVisit, names: set[str], patterns: Iterable[str] = ()
+) -> None:
+    """Asks before it saves `patterns`, or one of `names` that this host does not know.
+
+    Neither is refused, since a branch may come later, and a person may sign in later or on another host.
+    """
+    people = repository_visit.visitor.service.people
+    unknown_names = sorted(name for name in names - {"*"} if not people.is_known(name))
+    causes = [f"no user or group is called {name}" for name in unknown_names]
+    causes += [f"no branch or tag matches {pattern}" for pattern in patterns]
+    if causes:
+        cause = ", and ".join(causes)
+        repository_visit.visit.require_confirmed(
+            f"{cause}: correct that, or tick the box to go ahead", f"Save it although {cause} yet"
+        )
+
+
+async def _store_policy(requester: Requester, former: RepositorySettings, wanted: RepositorySettings) -> None:
+    params = {"name": former.name, "text": policy_file.render(wanted), "expected": policy_file.render(former)}
+    await METHODS["forge.policy"](requester, params)
