@@ -210,6 +210,12 @@ def writing(tree: str, target: Target) -> Work:
     return target.repeated(25, partial(write, target.file(f"{tree}/written")))
 
 
+def changing(tree: str, target: Target) -> Work:
+    """Unlike `writing`, it gives a secret a new version each time."""
+    path = target.file(f"{tree}/changed")
+    return target.repeated(25, lambda: write(path, b"%d " % time.time_ns() + VALUE))
+
+
 def replacing(target: Target) -> Work:
     path = target.file("kv/replaced")
     return target.repeated(15, lambda: (write(f"{path}.new"), os.rename(f"{path}.new", path)))
@@ -300,6 +306,7 @@ JOBS: dict[str, tuple[str, Callable[[Target], Work | None]]] = {
     "read_secret": ("read a secret", partial(reading, SECRETS, 150)),
     "rare_secret": ("read a secret once in 20 ms", partial(reading, SECRETS, 25, pause_s=0.02)),
     "write_secret": ("write a secret", partial(writing, SECRETS)),
+    "change_secret": ("write a secret's next version", partial(changing, SECRETS)),
     "ls_secrets": ("`ls -l`, per secret", partial(visiting, "ls -l", SECRETS, 100)),
     "encrypt": ("encrypt by a file", encrypting),
     "read_file": ("read a file", partial(reading, "files", 500)),
