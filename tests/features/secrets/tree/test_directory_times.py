@@ -23,7 +23,6 @@ async def moved(user, paths, change):
     before = [(await user.stat(path)).mtime_ns for path in paths]
     user.api.clock.advance_ms(10)
     await change
-    user.tree.inodes.attrs.clear()
     after = [(await user.stat(path)).mtime_ns for path in paths]
     assert all(old <= new for old, new in zip(before, after, strict=True))
     return [path for path, old, new in zip(paths, before, after, strict=True) if old != new]

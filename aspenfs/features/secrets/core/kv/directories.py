@@ -47,6 +47,10 @@ class StoredDirectories:
         has_rows = not path or self.has(path) or self._storage.names(_folder(path), limit=1)
         return self._storage.folder_time(_folder(path)) if has_rows else None
 
+    def has_times(self, path: str, times: FolderTime) -> bool:
+        """Whether a directory that still has its rows also still has these times."""
+        return self._storage.folder_time(_folder(path)) == times
+
     def touch(self, path: str, mtime_ns: int | None = None) -> Operation:
         return self._storage.touch(_folder(path), mtime_ns)
 
