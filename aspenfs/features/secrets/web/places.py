@@ -24,9 +24,11 @@ from aspenfs.features.secrets.web.addresses import address_of
 from aspenfs.features.secrets.web.entry_facts import EntryFacts
 from aspenfs.features.site.api import Visit, no_page
 from aspenfs.limits import KEY_BYTES_MAX, KIB
+from aspenfs.state_machine import history
 from aspenfs.state_machine.attribution import WritingAs
 from aspenfs.state_machine.endings import written_ns
 from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.lazy_values import LazyValues
 from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import prefix_end
@@ -171,7 +173,9 @@ class KeyPlace:
         if not value.ended or self.authorizer.may_sudo(SecretsOperation.READ, self.path(name)):
             return True
         with suppress(errors.Compacted):
-            served = self._store.get(KEYS + as_bytes(name), revision=value.ended - 1)
+            rows = LazyValues(self._store.all_rows())
+            history.check_readable(rows, value.ended - 1, value.ended)
+            served = history.get_at(rows, KEYS + as_bytes(name), value.ended - 1)
             is_served = served is not None and served.value == value.record.value and not value.has_left
             return is_served and self.authorizer.may_freely(SecretsOperation.READ, self.path(name))
         return False
