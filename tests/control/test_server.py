@@ -233,7 +233,7 @@ def test_a_frame_longer_than_the_bound_is_refused_before_it_is_read(daemon: Daem
 
 def test_nested_arrays_cannot_announce_more_than_the_bound() -> None:
     announced = b"\x81\xa1a" + b"\xdd\x00\x3f\xff\xff" * 500
-    with pytest.raises(errors.ProtocolError, match="max_array_len"):
+    with pytest.raises(errors.TooLarge, match="more than 4096 items"):
         protocol.decode(announced + b"\xc0" * (CONTROL_FRAME_BYTES_MAX - len(announced)))
 
 

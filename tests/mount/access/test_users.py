@@ -479,8 +479,9 @@ def test_user_at_a_bound_is_refused_and_others_are_served(mount):
             client.call("lease.grant", ttl_ms=60_000)
         with pytest.raises(errors.QuotaExceeded):
             client.call("lease.grant", ttl_ms=60_000)
-        with pytest.raises(errors.ProtocolError, match="items"):
-            client.call("kv.range", junk=[[0] * 4_000] * 20)
+        for junk in [[0] * 4_000] * 20, [0] * 5_000, dict.fromkeys(map(str, range(5_000))), bytes(3 << 20):
+            with pytest.raises(errors.TooLarge):
+                client.call("kv.range", junk=junk)
         begun = [stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(17)]
         for one in begun:
             with acting_as(4004):
