@@ -341,6 +341,16 @@ def test_a_transaction_does_not_load_the_values_of_a_range_that_it_counts(etcd):
     assert done["responses"][-2]["response_range"]["count"] == "74"
 
 
+def test_the_limit_on_a_response_counts_all_ranges_and_is_checked_before_the_commit(etcd):
+    for number in range(3):
+        etcd.put(f"wide/{number}", "x" * 1_000_000)
+    ranges = [{"request_range": {"key": "wide/", "range_end": "wide0"}}] * 100
+    for operations in ranges, [put("refused"), *ranges]:
+        assert "the response exceeds 256 MiB" in etcd("kv/txn", success=operations)["message"]
+    assert "kvs" not in etcd("kv/range", key="refused")
+    assert etcd("kv/txn", success=[put("accepted")], failure=ranges)["succeeded"]
+
+
 def test_readers_of_a_prefix_skip_the_swap_files_that_a_mount_has_made(etcd):
     folder, prefix = etcd.kv / "zone", {"key": "zone/", "range_end": "zone0"}
     etcd.put("zone/.api.swa")

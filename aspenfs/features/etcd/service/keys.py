@@ -7,6 +7,9 @@ compares that hold while the keys that it read are unchanged. If those fail, it 
 The store reads a range whole. So if a transaction wants only a page, the names or the count of a large range,
 that is read from the history after the commit. The parts that later operations have changed are read at the
 revision before it.
+
+The limit on a response counts all ranges of a transaction, and is checked before the commit. If the ranges
+have so many keys that they could exceed it, they are read once beforehand to measure them.
 """
 
 from collections import defaultdict
@@ -20,28 +23,46 @@ from aspenfs.features.etcd.core.messages import pb
 from aspenfs.features.etcd.core.requests import KEY, LEASE, VALUE, Row, key_value, span
 from aspenfs.features.etcd.core.status import EtcdError, StatusCode, invalid, unimplemented
 from aspenfs.features.etcd.service.daemon_link import DaemonLink
-from aspenfs.limits import MIB, TXN_ATTEMPTS_MAX, TXN_OPS_MAX
+from aspenfs.limits import KEY_BYTES_MAX, MIB, TXN_ATTEMPTS_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
 from aspenfs.state_machine.swap_files import is_swap_file
 
 RESPONSE_BYTES_MAX: Final = 256 * MIB  # of the rows that one request collects
 _CHOSEN_KEYS_MAX: Final = 512  # each takes a request to the daemon
 _WHOLE_KEYS_MAX: Final = 64  # of a range that a transaction reads whole although it needs only a part
 _ROW_BYTES: Final = 300  # of memory for a row, beside its key and value
+_ROW_BYTES_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX + _ROW_BYTES
 _ATTRIBUTES: Final = 7  # their place in a row that a transaction has read
 
 
-class _Rows:
-    """Collects the rows that the daemon sends for one request, by the number of the operation."""
+def _check_size(size: int) -> None:
+    if size > RESPONSE_BYTES_MAX:
+        text = f"aspenfs: the response exceeds {RESPONSE_BYTES_MAX // MIB} MiB: read the range in parts"
+        raise EtcdError(StatusCode.RESOURCE_EXHAUSTED, text)
 
-    def __init__(self) -> None:
+
+def _size_of_rows(rows: Sequence[Row]) -> int:
+    return sum(len(row[KEY]) + len(row[VALUE]) + _ROW_BYTES for row in rows)
+
+
+def _size_of_range(response: Any) -> int:
+    return sum(len(pair.key) + len(pair.value) + _ROW_BYTES for pair in response.kvs)
+
+
+class _Rows:
+    """Collects the rows that the daemon sends for one request, by the number of the operation.
+
+    After a commit there is no limit, since a refusal would tell the client that nothing was written.
+    """
+
+    def __init__(self, *, is_committed: bool) -> None:
         self.of: dict[int, list[Row]] = defaultdict(list)
+        self._is_committed = is_committed
         self._size = 0
 
     def add(self, rows: Sequence[Row], number: int = 0) -> None:
-        self._size += sum(len(row[KEY]) + len(row[VALUE]) + _ROW_BYTES for row in rows)
-        if self._size > RESPONSE_BYTES_MAX:
-            text = f"aspenfs: the response exceeds {RESPONSE_BYTES_MAX // MIB} MiB: read the range in parts"
-            raise EtcdError(StatusCode.RESOURCE_EXHAUSTED, text)
+        if not self._is_committed:
+            self._size += _size_of_rows(rows)
+            _check_size(self._size)
         self.of[number] += rows
 
 
@@ -71,6 +92,8 @@ class _Plan:
         self.guards: list[dict[str, Any]] = []
         self.operations: list[dict[str, Any]] = []
         self.partial: dict[int, Any] = {}  # the requests for a part of a large range, by operation
+        self.read_bytes = 0  # of the ranges that were read while planning
+        self.key_count = 0  # of the keys that the operations will read, as counted while planning
 
     def add(self, op: str, **fields: Any) -> int:
         self.operations.append({"op": op, **fields})
@@ -164,19 +187,22 @@ class KeyService:
     async def _range(self, request: Any, revision: int) -> Any:
         return await self._range_of_parts(request, [(span(request.key, request.range_end), revision)])
 
-    async def _range_of_parts(self, request: Any, parts: Sequence[_Part]) -> Any:
+    async def _range_of_parts(
+        self, request: Any, parts: Sequence[_Part], *, is_committed: bool = False
+    ) -> Any:
         needed = requests.rows_needed(request)
         is_by_value = request.sort_target == pb.SortTarget.VALUE
         # A short page of a sorted or filtered range is chosen first, and then its values are read.
         is_chosen = needed is None and 0 < request.limit <= _CHOSEN_KEYS_MAX and not is_by_value
         keys_only = is_chosen or (request.keys_only and not is_by_value)
-        received = _Rows()
+        received = _Rows(is_committed=is_committed)
         count = 0
         newest = 0
         for keys, revision in parts:
             rows, result = await self._read(
                 keys,
                 revision,
+                is_committed=is_committed,
                 rows=None if needed is None else max(needed - count, 0),
                 keys_only=keys_only,
                 serializable=request.serializable or bool(newest),  # one barrier is enough
@@ -186,7 +212,7 @@ class KeyService:
             newest = result["revision"]
         response = requests.range_response(request, received.of[0], count)
         if is_chosen and not request.keys_only:
-            values = _Rows()
+            values = _Rows(is_committed=is_committed)
             for pair in response.kvs:
                 read_at = next(revision for keys, revision in parts if _covers(keys, pair.key)) or newest
                 rows, _ = await self._read(span(pair.key, b""), read_at, serializable=True)
@@ -195,8 +221,10 @@ class KeyService:
         response.header.CopyFrom(self._link.header(newest))
         return response
 
-    async def _read(self, keys: dict[str, Any], revision: int, **options: Any) -> tuple[list[Row], Any]:
-        received = _Rows()
+    async def _read(
+        self, keys: dict[str, Any], revision: int, *, is_committed: bool = False, **options: Any
+    ) -> tuple[list[Row], Any]:
+        received = _Rows(is_committed=is_committed)
         params = {"revision": revision, "rows": None, "keys_only": False, "serializable": False}
         result = await self._link.call("etcd.range", params | keys | options, received.add)
         return result["records"] or received.of[0], result
@@ -228,6 +256,11 @@ class KeyService:
         failure = _Plan()
         if_so = [await self._add(success, operation) for operation in request.success]
         if_not = [await self._add(failure, operation) for operation in request.failure]
+        try:
+            await self._prepare(success)
+            await self._prepare(failure)
+        except EtcdError:  # only the branch that runs must fit, and planning finds out which that is
+            return await self._planned_txn(request, is_read_only=False)
         succeeded, outcome = await self._commit(compares, success, failure)
         responses = [respond(outcome) for respond in (if_so if succeeded else if_not)]
         return pb.TxnResponse(header=outcome.header, succeeded=succeeded, responses=responses)
@@ -242,6 +275,7 @@ class KeyService:
             succeeded = True
             outcome = _Outcome(self._link.header(plan.revision), {}, (), {})
             if plan.operations:
+                await self._prepare(plan)
                 succeeded, outcome = await self._commit(plan.guards, plan, _Plan())
             if succeeded:
                 response = respond(outcome).response_txn
@@ -249,12 +283,29 @@ class KeyService:
                 return response
         raise EtcdError(StatusCode.ABORTED, "aspenfs: the keys of this transaction change too often")
 
+    async def _prepare(self, plan: _Plan) -> None:
+        """Defers the plan's partial ranges. Raises EtcdError if its response would be too large now."""
+        plan.defer_ranges()
+        size = plan.read_bytes
+        if size + plan.key_count * _ROW_BYTES_MAX <= RESPONSE_BYTES_MAX:
+            return
+        for number, operation in enumerate(plan.operations):
+            if number in plan.partial:
+                size += _size_of_range(await self._range(plan.partial[number], 0))
+            elif operation["op"] == "range":
+                size += await self._size_now({"start": operation["start"], "end": operation["end"]})
+            elif operation["op"] == "get":
+                size += await self._size_now(span(operation["key"], b""))
+            _check_size(size)
+
+    async def _size_now(self, keys: dict[str, Any]) -> int:
+        rows, _ = await self._read(keys, 0, serializable=True)
+        return _size_of_rows(rows)
+
     async def _commit(self, compares: list[Any], then: _Plan, else_: _Plan) -> tuple[bool, _Outcome]:
         if max(len(compares), len(then.operations), len(else_.operations)) > TXN_OPS_MAX:
             raise unimplemented(f"a transaction that takes more than {TXN_OPS_MAX} compares or operations")
-        then.defer_ranges()
-        else_.defer_ranges()
-        received = _Rows()
+        received = _Rows(is_committed=True)
         result = await self._link.call(
             "etcd.txn",
             {"compares": compares, "then": then.operations, "else": else_.operations},
@@ -270,7 +321,7 @@ class KeyService:
         request = plan.partial[number]
         revision = result["revision"]
         try:
-            return await self._range_of_parts(request, plan.parts(number, result))
+            return await self._range_of_parts(request, plan.parts(number, result), is_committed=True)
         except errors.AspenError as error:  # its own code would mean that nothing was written
             text = (
                 f"aspenfs: the transaction ran at revision {revision}, but its "
@@ -287,7 +338,7 @@ class KeyService:
             case "request_put":
                 return await self._add_put(plan, operation.request_put)
             case "request_delete_range":
-                return self._add_delete(plan, operation.request_delete_range)
+                return await self._add_delete(plan, operation.request_delete_range)
             case _:
                 return await self._add_txn(plan, operation.request_txn)
 
@@ -296,14 +347,15 @@ class KeyService:
         read = None
         if request.revision > 0 or plan.is_read_only:
             read = await self._range(request, request.revision if request.revision > 0 else plan.revision)
+            plan.read_bytes += _size_of_range(read)
+            _check_size(plan.read_bytes)
         else:
-            keys = span(request.key, request.range_end)
-            number = plan.add("range", **keys)
+            number = plan.add("range", **span(request.key, request.range_end))
+            key_count = await self._count_keys(request)
+            plan.key_count += key_count
             wants_only_part = request.limit > 0 or request.keys_only or request.count_only
-            if request.range_end and wants_only_part:
-                _, counted = await self._read(keys, 0, rows=0, serializable=True)
-                if counted["count"] > _WHOLE_KEYS_MAX:
-                    plan.partial[number] = request
+            if wants_only_part and key_count > _WHOLE_KEYS_MAX:
+                plan.partial[number] = request
 
         def respond(outcome: _Outcome) -> Any:
             response = outcome.deferred.get(number) if read is None else read
@@ -314,6 +366,13 @@ class KeyService:
             return pb.ResponseOp(response_range=response)
 
         return respond
+
+    async def _count_keys(self, request: Any) -> int:
+        """Returns the number of keys in a request's range. One key is taken to exist, which saves a read."""
+        if not request.range_end:
+            return 1
+        _, counted = await self._read(span(request.key, request.range_end), 0, rows=0, serializable=True)
+        return int(counted["count"])
 
     async def _add_put(self, plan: _Plan, request: Any) -> _Respond:
         value = request.value
@@ -327,7 +386,10 @@ class KeyService:
             plan.guards.append(requests.unchanged(rows[0]))
             value = rows[0][VALUE] if request.ignore_value else value
             lease = rows[0][LEASE] if request.ignore_lease else lease
-        number = plan.add("get", key=request.key) if request.prev_kv else None
+        number = None
+        if request.prev_kv:
+            number = plan.add("get", key=request.key)
+            plan.key_count += 1
         plan.add("put", key=request.key, value=value, lease=lease)
 
         def respond(outcome: _Outcome) -> Any:
@@ -337,9 +399,12 @@ class KeyService:
 
         return respond
 
-    def _add_delete(self, plan: _Plan, request: Any) -> _Respond:
+    async def _add_delete(self, plan: _Plan, request: Any) -> _Respond:
         keys = span(request.key, request.range_end)
-        read = plan.add("range", **keys) if request.prev_kv else None
+        read = None
+        if request.prev_kv:
+            read = plan.add("range", **keys)
+            plan.key_count += await self._count_keys(request)
         number = plan.add("delete_range", **keys)
 
         def respond(outcome: _Outcome) -> Any:
