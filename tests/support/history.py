@@ -41,8 +41,17 @@ def is_complete() -> bool:
     return subprocess.run(listing, capture_output=True, check=False).returncode == 0
 
 
+def find_commit(name: str) -> str:
+    """Returns the full id of the commit that a name such as HEAD~2 stands for; empty if there is none."""
+    command = [*_GIT, "rev-parse", "--quiet", "--verify", f"{name}^{{commit}}"]
+    return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+
+
 def built(release: str) -> Path:
-    """Returns the directory with the unpacked wheel of a release. All callers share it, so change nothing."""
+    """Returns the directory with the unpacked wheel of a release, or of a commit given by its full id.
+
+    All callers share it, so change nothing.
+    """
     target = BUILDS / release
     if target.exists():
         return target
@@ -50,7 +59,7 @@ def built(release: str) -> Path:
     with (BUILDS / f"{release}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not target.exists():  # else another worker has built it while this one waited
-            _build(COMMITS[release], target)
+            _build(COMMITS.get(release, release), target)
     return target
 
 

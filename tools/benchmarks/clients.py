@@ -1,7 +1,7 @@
-"""Measures client mounts: beside their member's own mount and sshfs, and 200 of them without kernels.
+"""Measures client mounts: beside their member's own mount, and 200 of them without kernels.
 
-`mounts` has a cluster of one node. Its clients and sshfs connect directly, and through a relay that delays
-each direction by half of each of --delays. Round trips are the time that a delay adds, divided by the delay.
+`mounts` has a cluster of one node. Its clients connect directly, and through a relay that delays each
+direction by half of each of --delays. Round trips are the time that a delay adds, divided by the delay.
 `fleet` has three members, whose sessions each read a key and a secret every second, as `cat` would.
 `warm` counts the calls of real clients with warm caches, and runs that fleet: with each release that has
 clients, with this code, and with `--cached-reads`. It takes one round.
@@ -53,7 +53,7 @@ from tools.harness.figures import (
     print_table,
     save,
 )
-from tools.harness.fixtures import DEADLINE_S, connect, new_cluster, start_peer
+from tools.harness.fixtures import DEADLINE_S, connect, new_cluster
 
 QUICK = "--rounds 1 --seconds 0.2 --mib 4 --delays 2 --sessions 6"
 MIB = bytes(range(256)) * 4096
@@ -193,11 +193,6 @@ def mounts(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, objec
             host = stack.enter_context(closing(ClientHost(1, cluster.network, deadline_s=DEADLINE_S)))
             hosts[f"client {delay_ms} ms"] = host.attach(line)
             places[f"client {delay_ms} ms"] = host.mountpoint / "files", own
-            if not arguments.without_sshfs:
-                port = str(free_port())
-                through = delayed(stack, f"127.0.0.1:{port}", delay_ms).partition(":")[2]
-                path = start_peer("sshfs", stack, PORT=port, DIAL_PORT=through).path
-                places[f"sshfs {delay_ms} ms"] = path, path.with_suffix(".state") / "data"
         for number, name in interleaved(places, arguments.rounds):
             place, source = (top / f"{number}-{name}" for top in places[name])
             place.mkdir()
@@ -219,11 +214,7 @@ def mounts(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, objec
     for workload, row in rows.items():
         for delay_ms in (0, *arguments.delays):
             client = row[f"client {delay_ms} ms"]
-            if "MiB" in workload and not arguments.without_sshfs:
-                ratios[f"{workload}, to sshfs"][f"{delay_ms} ms"] = median_ratio(
-                    client, row[f"sshfs {delay_ms} ms"]
-                )
-            elif workload.endswith(", /s"):
+            if workload.endswith("/s"):
                 ratios[f"{workload}, to the member"][f"{delay_ms} ms"] = median_ratio(client, row["member"])
             elif workload.endswith(", ms") and delay_ms:
                 added = (far - near for far, near in zip(client, row["client 0 ms"], strict=True))
@@ -392,22 +383,21 @@ def make_repository(directory: Path) -> None:
         git(directory, *command.split())
 
 
-def warm_reads(top: Path, host: ClientHost | None = None) -> dict[str, float]:
+def warm_reads(host: ClientHost) -> dict[str, float]:
     """Measures the better of two runs after a first one. Before each, the kernel's names have expired."""
+    top = host.mountpoint
     works = {
         "git status": partial(git, top / "files/repo", "status", "--short"),
         "cat of a key": partial(read, top / "kv/app/value"),
+        "cat of a secret": partial(read, top / "secrets/secret/fleet/value"),
     }
-    if host is not None:
-        works["cat of a secret"] = partial(read, top / "secrets/secret/fleet/value")
     figures = defaultdict(list)
     for _ in range(3):
         time.sleep(1.2)
         for name, work in works.items():
-            before = host and host.figure("calls_total")
+            before = host.figure("calls_total")
             figures[f"{name}, ms"].append(seconds_of(work) * 1000)
-            if host is not None:
-                figures[f"{name}, calls"].append(host.figure("calls_total") - before)
+            figures[f"{name}, calls"].append(host.figure("calls_total") - before)
     return {name: min(some[1:]) for name, some in figures.items()}
 
 
@@ -423,7 +413,7 @@ def warm_release(source: Path, names: list[str], arguments: argparse.Namespace) 
             with closing(ClientHost(1, cluster.network, deadline_s=DEADLINE_S)) as host:
                 host.environment["PYTHONPATH"] = str(source)
                 host.attach(make_export(member, f"real{number}", "files/repo", *FLEET, *more))
-                columns[name] = warm_reads(host.mountpoint, host)
+                columns[name] = warm_reads(host)
         idle = with_sessions(cluster, [], seconds)
         for number, name in enumerate(names):
             if number:
@@ -439,13 +429,6 @@ def warm(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]
     with closing(releases.PREVIOUS()) as release:
         columns = warm_release(release.path, [release.name], arguments)
     columns |= warm_release(ROOT, ["now", "cached reads"], arguments)
-    if not arguments.without_sshfs:
-        with ExitStack() as stack:
-            top = start_peer("sshfs", stack, PORT=str(free_port())).path
-            make_repository(top.with_suffix(".state") / "data/files/repo")
-            (top / "kv/app").mkdir(parents=True)
-            (top / "kv/app/value").write_text("hunter2")
-            columns["sshfs"] = warm_reads(top)
     rows = defaultdict(dict)
     for column, figures in columns.items():
         for name, figure in figures.items():
@@ -526,7 +509,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--sessions", type=int, default=200, help="it also runs a tenth of them")
     parser.add_argument("--nodes", type=int, default=3, help="of the jobs' cluster")
-    parser.add_argument("--without-sshfs", action="store_true")
 
 
 def run(arguments: argparse.Namespace) -> None:

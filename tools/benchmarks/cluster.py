@@ -1,6 +1,6 @@
 """Runs the workloads of `files` on a follower of three nodes, beside other replicated file systems.
 
-    tools/bench cluster --only create,rename:500 gluster moosefs
+    tools/bench cluster --only create,rename:500 gluster juicefs
 
 It starts a node alone, a cluster with wsync, a cluster with nowsync, and each PEER, all on this machine. The
 workloads *_2hosts run on both followers, and *_leader on a follower and the leader.
@@ -16,7 +16,7 @@ QUICK = "--rounds 1 --scale 0.05 --cap 0.1 --only create,create_2hosts,append_le
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("peers", nargs="*", metavar="PEER", help="gluster, moosefs, juicefs or seaweedfs")
+    parser.add_argument("peers", nargs="*", metavar="PEER", help="gluster, juicefs or seaweedfs")
     parser.add_argument(
         "--before", type=Path, metavar="SOURCE_DIR", help="also a follower that runs this code"
     )

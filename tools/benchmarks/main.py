@@ -384,7 +384,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--against", type=release_or_checkout, help="also this release, or built checkout")
     parser.add_argument("--options", default="", help="further mount options, not for the other release")
     parser.add_argument("--against-options", default=SETUP_OPTIONS, help="all options of the other release")
-    parser.add_argument("--peer", action="append", default=[], help="also gluster, moosefs or bindfs")
+    parser.add_argument("--peer", action="append", default=[], help="also gluster, juicefs or seaweedfs")
     parser.add_argument("--nodes", type=int, choices=(1, 3), help="only the node alone, or the follower")
     parser.add_argument("--only", type=lambda text: text.split(","), default=list(JOBS), help=", ".join(JOBS))
     parser.add_argument("--busy", type=int, default=0, help="run this many busy programs for each CPU")

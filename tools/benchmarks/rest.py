@@ -6,12 +6,13 @@ All nodes rest at the same time, so other load on the machine affects them alike
 """
 
 import argparse
+import http.client
+import socket
 import time
 from pathlib import Path
 
 from aspenfs.limits import HTTP_HOLDER_WAITS_MAX
 from tests.support.mount.clusters import Node
-from tools.benchmarks import http
 from tools.harness.dispatch import CLEANUP, ROOT
 from tools.harness.figures import cpu_s, median_ratio, new_samples, report
 from tools.harness.fixtures import connect, new_cluster
@@ -40,8 +41,10 @@ def open_streams(node: Node, numbers: range) -> None:
     with connect(node) as client:
         made = client.call("secrets.request", operation="update", path="auth/token/create", data={})
     for number in numbers:
-        stream = http.connect(http.Way("", str(node.state / "http.sock"), ""))
+        stream = http.client.HTTPConnection("localhost")
         CLEANUP.callback(stream.close)
+        stream.sock = socket.socket(socket.AF_UNIX)
+        stream.sock.connect(str(node.state / "http.sock"))
         headers = {"X-Vault-Token": made.result["auth"]["client_token"]}
         stream.request("GET", f"/api/v1/events?prefix=kv/{number}/", headers=headers)
         if (answer := CLEANUP.enter_context(stream.getresponse())).status != 200:

@@ -26,14 +26,26 @@ def memory_mib(*pids: int, field: str = "RssAnon") -> float:
     return sum(int(text.partition(f"{field}:")[2].split()[0]) for text in texts) / 1024
 
 
+def _children(pid: int) -> list[int]:
+    listings = Path(f"/proc/{pid}/task").glob("*/children")
+    return [int(child) for listing in listings for child in listing.read_text().split()]
+
+
 def family_mib(pid: int) -> float:
     """Returns the anonymous memory of a process and its descendants."""
     try:
-        children = []
-        for listing in Path(f"/proc/{pid}/task").glob("*/children"):
-            children += listing.read_text().split()
-        return memory_mib(pid) + sum(family_mib(int(child)) for child in children)
+        return memory_mib(pid) + sum(map(family_mib, _children(pid)))
     except (OSError, IndexError):  # it has exited meanwhile
+        return 0
+
+
+def family_cpu_s(pid: int) -> float:
+    """Returns the CPU time of a process and its descendants so far, with those that have exited."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        reaped_ticks = int(fields[13]) + int(fields[14])  # cutime and cstime of proc_pid_stat(5)
+        return cpu_s(pid) + reaped_ticks / os.sysconf("SC_CLK_TCK") + sum(map(family_cpu_s, _children(pid)))
+    except OSError:  # it has exited meanwhile
         return 0
 
 

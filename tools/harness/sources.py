@@ -23,7 +23,9 @@ def add_release_option(parser: argparse.ArgumentParser) -> None:
 
 
 def release_or_checkout(text: str) -> Path:
-    """Returns the directory with the code of a release, such as 0.6.0, or of another checkout."""
+    """Returns the directory with the code of a release, such as 0.6.0, a commit, or another checkout."""
     if Path(text).is_dir():
         return Path(text)
+    if text not in history.COMMITS and (commit := history.find_commit(text)):
+        return history.built(commit)
     return history.built(release_name(text))
