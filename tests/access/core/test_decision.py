@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from aspenfs import errors
+from aspenfs import errors, limits
 from aspenfs.access.core.decision import Listed, Subject, decide
 from aspenfs.access.core.identity.names import UNIX
 from aspenfs.access.core.policies import denials
@@ -19,7 +19,8 @@ from aspenfs.features.kv.tree.rights import UserAccess
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.host.local_user import LocalUser, MountView
 from aspenfs.state_machine.types import put
-from tests.support.secrets.people import ACCOUNT, Place, rule
+from tests.support.secrets.people import ACCOUNT, Place, believing, rule  # noqa: F401 - a fixture
+from tests.support.trio_loop import in_trio
 
 READ, UPDATE = SecretsOperation.READ, SecretsOperation.UPDATE
 UID, GID = ACCOUNT.uid, 77
@@ -192,3 +193,125 @@ def test_the_clear_rows_decide_as_the_sealed_ones_do(seed):
                 assert verdicts(at.core.local.subject(*ids)) == verdicts(await at.core.user_subject(*ids))
 
     trio.run(main)
+
+
+def acl_of(text, limit=None):
+    return Acl([AclPolicy.parse("rules", text)], limit=limit)
+
+
+def test_a_range_shows_no_copy_of_a_key_that_is_readable_only_under_conditions():
+    conditional = 'path "keys/db" { capabilities = ["read"], denied_parameters = { version = [] } }'
+    for text, is_allowed in (("", True), (conditional, False)):
+        subject = Subject(CallerIdentity(name="ann"), acl_of(rule("keys/*") + text))
+        assert decide(subject, READ, "keys/db.", is_prefix=True).is_allowed == is_allowed
+
+
+def test_a_limit_takes_only_what_its_deny_matches():
+    acl = acl_of(rule("*", "read", "list"), limit=acl_of(rule("a/*", "deny")))
+    subject = Subject(CallerIdentity(name="ann"), acl)
+    assert not decide(subject, SecretsOperation.LIST, "a").is_allowed
+    assert decide(subject, SecretsOperation.LIST, "b").is_allowed
+    assert decide(subject, READ, "a").is_allowed
+    assert decide(subject, READ, "b.bak").is_allowed
+    assert acl.capabilities("b") == ["list", "read"]
+
+
+def reads(at, path, uid=UID):
+    """Whether a local user may read a path, by the clear rows alone."""
+    return decide(at.core.local.subject(uid, GID), READ, path).is_allowed
+
+
+@pytest.mark.parametrize("setting", ["additive = true", "max_wrapping_ttl = 60"])
+@in_trio
+async def test_a_rule_that_is_additive_or_has_conditions_lifts_no_deny_in_the_clear_rows(setting):
+    at = await started()
+    exception = f'path "forge/app" {{ capabilities = ["read"], {setting} }}'
+    await at.write("sys/policy/a", policy=rule("forge/*", "deny") + exception)
+    assert not reads(at, "forge/app")
+
+
+@in_trio
+async def test_a_deny_follows_a_template_in_its_first_segment_and_the_name_of_a_rule():
+    at = await started()
+    await at.write("auth/unix/users/bob", uid=4000)
+    await at.write("identity/entity/name/ann", metadata={"area": "topics"})
+    denies = rule("{{identity.entity.metadata.area}}/t", "deny") + rule(
+        "forge/{{identity.entity.name}}", "deny"
+    )
+    await at.write("sys/policy/default", policy=denies)
+    assert not reads(at, "topics/t")
+    assert not reads(at, "forge/bob", uid=4000)
+    assert reads(at, "forge/ann", uid=4000)
+
+
+@in_trio
+async def test_a_deny_follows_the_metadata_that_a_login_has_changed():
+    at = await started()
+    await at.write("identity/entity-alias", canonical_id=at.ann, mount_accessor=at.accessor, name="ann")
+    team = "{{identity.entity.aliases." + at.accessor + ".metadata.team}}"
+    await at.write("sys/policy/a", policy=rule(f"forge/{team}", "deny"))
+    for name, other in (("red", "blue"), ("blue", "red")):
+        await at.login("ann", alias_metadata={"team": name})
+        await at.core.denials.publish()
+        assert not reads(at, f"forge/{name}")
+        assert reads(at, f"forge/{other}")
+
+
+@in_trio
+async def test_the_clear_rows_withhold_a_reused_name_until_it_is_inherited():
+    at = await started()
+    await at.group("ops")
+    await at("delete", "identity/group/name/ops")
+    await at.group("ops", member_entity_ids=[at.ann])
+    await at.entity("kim")
+    await at("delete", "identity/entity/name/kim")
+    await at.write(f"identity/entity/id/{at.ann}", name="kim")
+    own = rule("forge/{{identity.groups.names.ops.name}}") + rule("forge/{{identity.entity.name}}")
+    await at.write("sys/policy/a", policy=rule("forge/*", "deny") + own)
+    assert not reads(at, "forge/ops")
+    assert not reads(at, "forge/kim")
+    await at.write("identity/group/name/ops", metadata={"inherits:ops": "true"})
+    await at.write("identity/entity/name/kim", metadata={"inherits:kim": "true"})
+    assert reads(at, "forge/ops")
+    assert reads(at, "forge/kim")
+
+
+@in_trio
+async def test_the_clear_rows_keep_the_account_of_a_rule_and_omit_what_no_deny_needs():
+    at = await started()
+    await at.write("auth/unix/users/bob", uid=4000, policies="a,c", account="robert")
+    await at.write("auth/unix/users/cy", uid=4001, policies="a")
+    await at.write("auth/unix/users/dan", uid=4002)
+    await at.write("sys/policy/a", policy=rule("forge/*", "deny") + rule("plans*") + rule("kv/plans"))
+    assert denials.read(at.store, "user") == {
+        "bob": [4000, None, ["a"], ["*"], "robert"],
+        "cy": [4001, None, ["a"], ["*"]],
+        "root": [0, None, ["root"], ["*"]],
+    }
+    assert b"plans" not in clear_rows(at)
+    await at.login("remote")
+    await at.write("sys/policy/a", policy=rule("forge/{{identity.entity.name}}", "deny"))
+    assert list(denials.read(at.store, "holder")) == [at.ann]
+
+
+@in_trio
+async def test_a_deny_is_copied_although_another_node_has_published_meanwhile():
+    at = await started()
+    await at.core.opened().policies.write("a", rule("forge/*", "deny"))
+    txn = at.store.txn
+
+    async def overtaken(*arguments):
+        at.store.txn = txn
+        await txn([], [put(denials.ROWS, b"")])
+        return await txn(*arguments)
+
+    at.store.txn = overtaken
+    await at.core.denials.publish()
+    assert not reads(at, "forge/app")
+
+
+@in_trio
+async def test_large_clear_rows_are_committed_in_parts():
+    at = await started()
+    rows = {denials.ROWS + b"policy/%d" % number: bytes(limits.MIB // 6) for number in range(4)}
+    assert [len(part) for part in at.core.denials._commits(rows)] == [2, 2]

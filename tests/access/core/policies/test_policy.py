@@ -9,10 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.access.core.policies.policy import DEFAULT_TEXT, ROOT_POLICY, Acl, AclPolicy
+from aspenfs.access.core.policies.policy import DEFAULT_TEXT, ROOT_POLICY, Acl, AclPolicy, ScopedAcl, matches
 from aspenfs.access.core.policies.policy_store import PolicyStore
+from aspenfs.access.core.policies.rules import WITHHELD, unknown_templates
 from aspenfs.access.core.request import CallerIdentity, SecretsOperation
 from tests.support.secrets.engines import bench, run
+
+READ, UPDATE, LIST = SecretsOperation.READ, SecretsOperation.UPDATE, SecretsOperation.LIST
+NAME, ID, TEAM = (f"identity.entity.{field}" for field in ("name", "id", "metadata.team"))
 
 
 def acl(*texts: str, entity: str = "") -> Acl:
@@ -335,3 +339,175 @@ def test_a_stored_policy_that_is_valid_only_as_it_was_formerly_read_still_holds(
         )
 
     run(main)
+
+
+def templated(text: str, values: dict[str, str]) -> Acl:
+    """Returns ann's rules. Beside those of `text`, she may list everything."""
+    return Acl([AclPolicy.parse("all", rule("*", "list")), AclPolicy.parse("p", text)], "ann", values.items())
+
+
+@pytest.mark.parametrize(
+    ("template", "values", "value"),
+    [
+        (NAME, {NAME: "other"}, "ann"),
+        (ID, {}, "ann"),
+        (ID, {ID: "17"}, "17"),
+        (TEAM, {TEAM: "ops"}, "ops"),
+    ],
+)
+def test_a_withheld_value_grants_nothing_and_still_denies(template: str, values: dict, value: str) -> None:
+    granting, denying = (rule(f"home/{{{{{template}}}}}", word) for word in ("read", "deny"))
+    withheld = values | {WITHHELD + (NAME if value == "ann" else template): value}
+    unrelated = values | {WITHHELD + (TEAM if value == "ann" else NAME): value}
+    assert templated(granting, unrelated).allows(READ, f"home/{value}")
+    assert not templated(granting, withheld).allows(READ, f"home/{value}")
+    assert not templated(denying, withheld).allows(LIST, f"home/{value}")
+    assert templated(denying, withheld).allows(LIST, "home/bob")
+
+
+def test_a_value_that_is_no_plain_segment_widens_a_deny_and_a_missing_one_does_not() -> None:
+    template = f"{{{{{TEAM}}}}}"
+    for pattern, paths in (
+        (f"a/{template}/b", {"a/+/b", "a/*"}),
+        (f"a/x{template}/b/{template}*", {"a/+/b/*", "a/x*"}),
+    ):
+        assert templated(rule(pattern, "deny"), {TEAM: "x/y"}).patterns() == {"*", *paths}
+        assert templated(rule(pattern, "deny"), {}).patterns() == {"*"}
+    assert unknown_templates(f"{template} {{{{name}}}}") == ["name"]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (rule("a", "deny", additive=True), "an additive rule cannot deny"),
+        (rule("a", "read", additive=False), "additive can only be true"),
+        (rule("a", policy=["read"]), "policy must be one of"),
+        (rule("a\xa0", "deny"), "invisible character"),
+        ('path "a" { denied_parameters "b" { c = [] } }', "unexpected b"),
+    ],
+)
+def test_a_rule_that_would_not_do_what_it_says_is_refused(text: str, message: str) -> None:
+    with pytest.raises(errors.InvalidArgument, match=message):
+        acl(text)
+
+
+@pytest.mark.parametrize(
+    ("limits", "allowed_s"),
+    [
+        ([{"max_wrapping_ttl": 60}], [1, 60]),
+        ([{"min_wrapping_ttl": 60, "max_wrapping_ttl": 60}], [60]),
+        ([{"max_wrapping_ttl": 60}, {}], [1, 60]),
+        ([{}, {"max_wrapping_ttl": 60}], [1, 60]),
+        ([{"max_wrapping_ttl": 61}, {"max_wrapping_ttl": 60}], [1, 60]),
+    ],
+)
+def test_a_longest_wrapping_ttl_demands_wrapping_also_beside_another_policy(limits, allowed_s) -> None:
+    rules = acl(*(rule("a", "read", **limit) for limit in limits))
+    assert [ttl_s for ttl_s in (0, 1, 60, 61) if rules.allows(READ, "a", wrap_ttl_s=ttl_s)] == allowed_s
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "passing"), [(["x"], ["y"], "z"), ([], ["y"], ""), (["x"], [], "")]
+)
+def test_the_denied_values_of_two_policies_add_up(first: list, second: list, passing: str) -> None:
+    rules = acl(*(rule("a", "update", denied_parameters={"b": values}) for values in (first, second)))
+    assert "".join(value for value in "xyz" if rules.allows(UPDATE, "a", {"b": value})) == passing
+
+
+@pytest.mark.parametrize(
+    ("pattern", "refused", "passed"),
+    [
+        (3600, "2h,1h", "2h,3h"),
+        ("*-prod", "db-prod", "db-test"),
+        ("*1", 1.0, 1.5),
+        ([{"c": 1}], [{"c": 1}], [{"c": 2}]),
+    ],
+)
+def test_a_denied_value_is_found_in_a_list_and_by_its_ending(pattern, refused, passed) -> None:
+    rules = acl(rule("a", "update", "list", denied_parameters={"b": [pattern]}))
+    assert not rules.allows(UPDATE, "a", {"b": refused})
+    assert rules.allows(UPDATE, "a", {"b": passed})
+    assert rules.allows(LIST, "a", {"b": refused})
+
+
+def test_a_single_required_parameter_needs_no_list() -> None:
+    rules = acl(rule("a", "update", required_parameters="id"))
+    assert rules.allows(UPDATE, "a", {"id": 1})
+    assert not rules.allows(UPDATE, "a", {"i": 1, "d": 1})
+
+
+def test_no_spelling_of_a_path_gets_around_its_rule() -> None:
+    assert not acl(rule("a/*", "read"), rule("a/+", "deny")).allows(READ, "a/*")
+    assert not acl(rule("a/b/*", "list"), rule("a/+", "deny")).allows(LIST, "a/b")
+    for more in ({}, {"additive": True}):
+        assert acl(rule("keys/", "list", **more)).allows(LIST, "keys")
+        assert not acl(rule("keys/", "list", **more)).allows(LIST, "keys//")
+
+
+def test_a_deny_counts_for_a_prefix_only_if_it_decides_a_path_that_has_it() -> None:
+    rules = acl(rule("a/*", "deny"), rule("a/b/*", "read"), rule("a/bb/c", "deny"), rule("a/b/x*", "deny"))
+    assert rules.allows_all(READ, "a/b/c")
+    assert not rules.allows_all(READ, "a/b/")
+    root = Acl([ROOT_POLICY, AclPolicy.parse("x", rule("a/*", "deny"))])
+    assert root.allows_all(READ, "a/")
+    assert root.allows_freely(READ, "a/b")
+
+
+def share(*sections: str) -> list[str]:
+    """Returns additive rules for app/ in these sections of secret/."""
+    return [
+        f'path "secret/{section}/app/*" {{ capabilities = ["read", "update"], additive = true }}'
+        for section in sections
+    ]
+
+
+def test_a_share_for_writing_changes_no_secret_whose_data_is_denied() -> None:
+    whole = "\n".join(share("data", "metadata", "undelete"))
+    denied = rule("secret/data/app/db*", "deny")
+    rules = acl(whole, denied, rule("secret/data/app/db-test", "update"))
+    for section in ("metadata", "undelete"):
+        assert rules.capabilities(f"secret/{section}/app/db") == ["read"]
+        assert rules.capabilities(f"secret/{section}/app/db-test") == ["read", "update"]
+        assert rules.capabilities(f"secret/{section}/app/web") == ["read", "update"]
+    assert acl(*share("metadata"), denied).capabilities("secret/metadata/app/db") == ["read", "update"]
+
+
+def test_an_additive_rule_opens_no_copy_of_what_the_caller_cannot_read() -> None:
+    assert acl(rule("app/db.*", "read", additive=True)).capabilities("app/db.bak") == ["deny"]
+    named = rule("app/db.bak", "read", additive=True)
+    assert acl(named).capabilities("app/db.bak") == ["read"]
+    assert acl(named, rule("app/db", "deny")).capabilities("app/db.bak") == ["deny"]
+
+
+def test_only_rules_that_grant_something_lead_through_directories() -> None:
+    additive = [rule(path, "read", additive=True) for path in ("a/closed/x", "a/closed/y*", "a/exact")]
+    denies = rule("a/closed/*", "deny"), rule("a/exact", "deny")
+    rules = acl(rule("a/b/c", "read"), rule("a/d*", "read"), *denies, *additive)
+    assert [name for name in ("b", "db", "e", "closed", "exact") if rules.reaches(f"a/{name}")] == ["b", "db"]
+    assert rules.named_in("a") == ["b"]
+    assert rules.named_in("other") == []
+
+
+def test_a_directory_may_be_made_only_where_something_may_be_created_below_it() -> None:
+    rules = acl(rule("a/+/c", "create"), rule("a/closed/*", "deny"), rule("b", "create"), rule("c/x", "read"))
+    assert [path for path in ("a", "a/b", "a/closed", "b", "c") if rules.creates_below(path)] == ["a", "a/b"]
+
+
+def test_the_questions_about_rules_get_exact_answers() -> None:
+    rules = acl(rule("a", "read", "sudo"), rule("B/*", "read"), rule("c", "sudo", "list", additive=True))
+    assert rules.sudo_paths(READ) == ["a"]
+    assert rules.paths(READ) == ["B/*", "a"]
+    assert rules.listed() == [("B/*", ["read"], ["p1"]), ("a", ["read", "sudo"], ["p0"])]
+    assert [path for path in ("a", "B/x", "c", "d") if rules.names(path)] == ["a", "c"]
+    assert [path for path in ("a", "B/x", "d") if rules.has_capitals(path)] == ["B/x"]
+    assert [path for path in ("a", "a/b", "c/b") if matches("a/+", path)] == ["a/b"]
+    assert Acl([], limit=rules).patterns() == {"a", "B/*", "c"}
+    assert Acl([ROOT_POLICY]).paths(READ) == ["*"]
+    assert Acl([ROOT_POLICY]).listed() == [("*", ["root"], ["root"])]
+
+
+def test_a_scope_shows_only_the_names_that_its_owner_reaches() -> None:
+    scope = dict.fromkeys(("a/own", "a/other", "a/db.bak"), ("read",))
+    scoped = ScopedAcl(scope, [Acl([ROOT_POLICY]), acl(rule("a/own", "read"), rule("a/db.bak", "read"))])
+    assert scoped.named_in("a") == ["db.bak", "own"]
+    assert scoped.names_for_reading("a/db.bak")

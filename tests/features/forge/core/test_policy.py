@@ -2,12 +2,25 @@
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from aspenfs import errors
+from aspenfs.access.core.decision import UNRESTRICTED
+from aspenfs.access.core.identity.former_names import OwnedName
+from aspenfs.access.core.policies.policy import Acl, AclPolicy
+from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.forge.core import policy_file
-from aspenfs.features.forge.core.policy import RepositorySettings, change_settings
+from aspenfs.features.forge.core.policy import (
+    ADMINISTRATOR,
+    PIJUL,
+    RefRule,
+    RepositorySettings,
+    change_settings,
+    pack_settings,
+    read_settings,
+)
 from aspenfs.features.forge.core.ports import ANONYMOUS, NO_UID, ROOT_USER, Principal
 from tests.support.forge.teams import ADMIN, ANN, BOB, CI, CY, FOR_MAIN, MAIN, READER, Team, in_team
 
@@ -203,3 +216,100 @@ async def test_protect_mends_a_useless_rule_for_tags_and_keeps_its_people(team: 
         [rule] = (await team.forge.change("r", ADMIN, protect=[f"refs/tags/v*{people}"])).rules
         assert (rule.refs, rule.who) == ("refs/tags/v*", kept)
     assert not (await team.forge.change("r", ADMIN, unprotect=["refs/tags/v*"])).rules
+
+
+def test_a_public_repository_lets_everybody_fetch_and_only_its_roles_push() -> None:
+    def actions(settings: RepositorySettings, who: Principal) -> list[str]:
+        both = SecretsOperation.READ, SecretsOperation.UPDATE
+        return [action.value for action in both if settings.decide(who, action).is_allowed]
+
+    public = RepositorySettings("r", readers=(ANONYMOUS, "bob"), writers=("ann",))
+    private = replace(public, readers=("bob",))
+    assert actions(public, CY) == actions(public, BOB) == actions(private, BOB) == ["read"]
+    assert public.may_read(CY)
+    assert actions(private, CY) == []
+    assert actions(private, ANN) == ["read", "update"]
+    assert actions(private, CY._replace(names=frozenset({ADMINISTRATOR}))) == ["read", "update"]
+    by_token = ANN._replace(subject=UNRESTRICTED._replace(is_local=False))  # its request asks the policies
+    assert private.may_write(by_token)
+    assert private.may_comment(by_token)
+
+
+def test_protecting_a_branch_changes_each_of_its_requirements_and_no_other_branch() -> None:
+    other = RefRule("refs/heads/other", approvals=1)
+    plain = RefRule(MAIN, who=("ann",), fast_forward=True)
+    rules = other, plain, replace(plain, approvals=1), replace(plain, checks=("lint",))
+    settings = RepositorySettings("r", rules=rules)
+    changed = change_settings(settings, {"protect": ["main"], "approvals": 2, "checks": ["test"]})
+    assert changed.rules == (other, plain, replace(plain, approvals=2), replace(plain, checks=("test",)))
+    assert change_settings(settings, {"unprotect": ["main"]}).rules == (other,)
+    added = change_settings(settings, {"protect": ["new"]})
+    assert added.rules == (*rules, RefRule("refs/heads/new", fast_forward=True))
+    tables = [{"refs": other.refs, "approvals": 1}, {"refs": "refs/heads/new", "fast_forward": True}]
+    assert change_settings(settings, {"add_rules": tables}) == added
+
+
+@pytest.mark.parametrize(
+    "wanted",
+    [
+        {"approvals": 1},
+        {"unprotect": ["main"]},
+        {"protect": ["main"], "approvals": -1},
+        {"rules": [{"refs": [], "approvals": 1}]},
+        {"keep_unreachable_s": -1},
+        {"writers": ["@"]},
+        {"writers": ["ann/17"]},
+        {"writers": [True]},
+    ],
+)
+def test_a_setting_that_would_not_do_what_it_says_is_refused(wanted: dict) -> None:
+    with pytest.raises(errors.InvalidArgument):
+        change_settings(RepositorySettings("r"), wanted)
+
+
+def test_a_pijul_repository_takes_no_rule_that_only_git_enforces() -> None:
+    settings = read_settings(pack_settings(RepositorySettings("r", kind=PIJUL)))
+    assert change_settings(settings, {"writers": ["ann"]}).writers == ("ann",)
+    for wanted in ({"rules": [{"refs": MAIN}]}, {"fsck": "strict"}):
+        with pytest.raises(errors.NotSupported):
+            change_settings(settings, wanted)
+
+
+def test_a_renamed_persons_role_passes_to_no_namesake_when_it_is_stored_or_edited() -> None:
+    names = Mock(latest_ns=5, follow=lambda *_: OwnedName.of("ann", "17"), host_groups=lambda *_: ())
+    former = RepositorySettings("r", readers=(), writers=("anna",), rules=(RefRule(MAIN, who=("anna",)),))
+    stored = read_settings(pack_settings(former.following(names)))
+    assert stored.named_ns == 5
+    assert not stored.lists("ann")
+    assert former.lists("anna")
+    assert not former.lists("ann")
+    edited = change_settings(stored, {"writers": ["ann"], "rules": [{"refs": MAIN, "who": ["ann"]}]})
+    owner = BOB._replace(ids=frozenset({"17"}))
+    edited.check_change(MAIN.encode(), owner, edited.rules)
+    assert not edited.may_write(ANN)
+    assert not ANN.is_called(edited.rules[0].who[0])
+    both = replace(stored, writers=("ann", *stored.writers))
+    assert change_settings(both, {"writers": ["ann"]}).may_write(ANN)
+
+
+def test_a_deleted_repository_is_stale() -> None:
+    with pytest.raises(errors.Stale):
+        RepositorySettings("r", deleted=True).check_exists()
+
+
+def test_a_guest_gets_no_role_and_no_vote_beyond_its_policy_and_its_share() -> None:
+    settings = RepositorySettings("r", writers=("@staff",), rules=(RefRule(MAIN, reviewers=("@legal",)),))
+    member = CY._replace(names=frozenset({"cy", "@staff", "@legal"}))
+    updating = Acl([AclPolicy.parse("own", 'path "forge/r" { capabilities = ["update"] }')])
+    by_token = UNRESTRICTED._replace(is_local=False)
+    writing = member._replace(is_guest=True, subject=by_token._replace(acl=updating))
+    for who in (member, writing):
+        assert settings.may_write(who)
+        assert settings.names_for_review(who) == member.names
+    for guest in (writing._replace(subject=by_token), writing._replace(guest_shares=frozenset({"r"}))):
+        assert not settings.may_write(guest)
+        assert settings.names_for_review(guest) == {"cy", "@legal"}
+    named = replace(settings, writers=("@staff", "cy"))
+    assert named.may_write(guest)
+    assert named.names_for_review(guest) == {"cy", "@legal"}
+    assert RepositorySettings("r").names_for_review(member) == member.names

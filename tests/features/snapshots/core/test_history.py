@@ -13,6 +13,7 @@ from aspenfs.features.snapshots.core.history import FileHistory, Settings, secon
 from aspenfs.features.snapshots.core.history_cuts import Cause, last_cut
 from aspenfs.features.snapshots.core.history_disk import Disk
 from aspenfs.features.snapshots.core.history_space import HistorySpace
+from aspenfs.features.snapshots.core.history_survey import Grace, HistorySurvey
 from aspenfs.limits import MIB
 from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 from aspenfs.state_machine.levels import LOWEST_SERVED
@@ -350,6 +351,68 @@ async def test_names_cost_the_moments_around_a_saved_one_which_then_stands_only_
     assert await site.history.find("~oldest") == oldest
     with pytest.raises(errors.NotFound):
         await site.history.find(moments[2].name)
+
+
+async def chosen(site, cause, wanted_bytes, grace):
+    revisions = [moment.revision for moment in site.moments()]
+    survey = HistorySurvey(site.chunks, site.store.revision, revisions, [], grace)
+    await survey.prepare(site)
+    await survey.measure()
+    kind = {"is_for_budget": cause != Cause.DISK, "counts_only_rows": cause == Cause.ROWS}
+    return await survey.choose(wanted_bytes, site.exempt_inodes, site.owner_at, **kind)
+
+
+@in_trio
+async def test_the_budget_chooses_no_version_that_is_saved_young_or_in_the_largest_moment(site):
+    for size_mib in (9, 1, 1, 1, 1, 1):
+        await site.rewrite(1, {DUMP: size_mib})
+    choice = await chosen(site, Cause.BUDGET, DISK_BYTES, Grace(first_young=5, saved=[2]))
+    assert sorted(version.first for version in choice.versions) == [1, 3]
+
+
+@pytest.mark.parametrize("exempt_inodes", [set(), {DUMP}])
+@in_trio
+async def test_one_version_of_several_extents_is_enough_for_its_whole_size(site, exempt_inodes):
+    site.exempt_inodes = exempt_inodes
+    for _ in range(3):
+        await site.write(DUMP, 1, offset=1)
+        await site.rewrite(1, {DUMP: 1})
+    everything = await chosen(site, Cause.DISK, DISK_BYTES, Grace(0, []))
+    choice = await chosen(site, Cause.DISK, everything.size // 2, Grace(0, []))
+    assert len(choice.versions + choice.exempt_versions) == 1
+
+
+@in_trio
+async def test_no_other_version_goes_while_a_survey_cannot_hold_all_exempt_ones(site, monkeypatch):
+    monkeypatch.setattr("aspenfs.features.snapshots.core.history_survey._CANDIDATES_MAX", 2)
+    site.exempt_inodes = {BUILD}
+    await site.rewrite(4, {BUILD: 1, DOCUMENT: 1})
+    assert (await chosen(site, Cause.DISK, 3 * MIB, Grace(0, []))).versions == []
+
+
+@pytest.mark.parametrize(
+    ("cause", "changed_count", "first_young", "wanted_bytes", "deleted"),
+    [
+        (Cause.DISK, 5, 0, 1, [0]),
+        (Cause.DISK, 5, 0, MIB, [0, 1, 2, 3, 4]),
+        (Cause.DISK, 2, 0, MIB, [0, 1]),  # the later moments keep no old name
+        (Cause.ROWS, 5, 0, MIB, [0, 1, 2, 3]),  # the budget never takes the last one
+        (Cause.BUDGET, 5, 3, MIB, [0, 1]),  # nor one with a young row
+    ],
+)
+@in_trio
+async def test_names_cost_the_oldest_moments_and_no_more_of_them_than_helps(
+    site, cause, changed_count, first_young, wanted_bytes, deleted
+):
+    await site.store.txn([], [put(inode_key(DOCUMENT), bytes(50_000))])  # so the oldest moment keeps most
+    for number in range(5):
+        await site.write(BUILD, 0, offset=number)  # or there would be no change, and no moment
+        await site.take()
+        if number < changed_count:
+            await site.store.txn([], [put(inode_key(DOCUMENT), bytes([number]) * 10_000)])
+    choice = await chosen(site, cause, wanted_bytes, Grace(first_young, []))
+    assert choice.moments == deleted
+    assert choice.versions == []
 
 
 async def _cut_once(site):
