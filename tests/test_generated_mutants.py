@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tools.mutation import survivors
-from tools.mutation.campaign import GUARDS
+from tools.mutation import guard_calls, survivors
+from tools.mutation.campaign import CALLERS, GUARDS
 from tools.mutation.faults import add_switches
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -53,6 +53,52 @@ def test_count_down():
     with open(os.environ["LEFTOVERS"], "a") as file:
         print(daemon.pid, tempfile.mkdtemp(), file=file)
     count_down(0)
+"""
+ENTRANCES = """from functools import partial
+from aspenfs.cluster_time import run_deletions
+
+
+def write(headroom):
+    headroom.admit()
+
+
+def copy(headroom):
+    if headroom:
+        headroom.admit()
+
+
+def read(authorizer):
+    authorizer.require("read")
+
+
+def expire(clock, work):
+    return partial(run_deletions, clock)(work)
+
+
+def prune(clock, work):
+    return run_deletions(clock, work)
+"""
+CLUSTER_TIME = """class ClusterClock:
+    time_ns = monotonic_ns = int
+
+
+def run_deletions(clock, work):
+    return None if isinstance(clock, ClusterClock) else work()
+"""
+ENTRANCE_TESTS = """from unittest.mock import Mock
+import pytest
+from aspenfs import cluster_time, entrances
+
+
+def test_full():
+    with pytest.raises(OSError):
+        entrances.write(Mock(admit=Mock(side_effect=OSError)))
+    entrances.copy(Mock())
+
+
+def test_time():
+    assert entrances.expire(cluster_time.ClusterClock(), lambda: 1) is None
+    assert entrances.prune(Mock(), lambda: 1) == 1
 """
 
 
@@ -134,6 +180,35 @@ def test_a_run_finds_the_survivors_and_a_hanging_test_leaves_nothing_behind(proj
         assert not Path(directory).exists()
 
 
+def test_a_guard_is_known_by_its_name_and_receiver():
+    assert changes("await self._chunks.headroom.admit()") == [
+        "the guard await self._chunks.headroom.admit() is dropped"
+    ]
+    assert changes("decide(a).require()") == ["the guard decide(a).require() is dropped"]
+    assert changes("self._check_reader(a)") == ["the guard self._check_reader(a) is dropped"]
+    assert changes("session.admit()") == changes("compared = await compared(a)") == []
+
+
+def test_the_calls_of_guards_are_dropped_in_a_file_that_gets_no_other_faults(project):
+    (project / "aspenfs").mkdir()
+    (project / "aspenfs/__init__.py").touch()
+    (project / "aspenfs/entrances.py").write_text(ENTRANCES)
+    (project / "aspenfs/cluster_time.py").write_text(CLUSTER_TIME)
+    (project / "tests/test_entrances.py").write_text(ENTRANCE_TESTS)
+    (project / GUARDS).write_text(f'[{CALLERS}]\n"aspenfs" = ["tests/test_entrances.py"]\n')
+    code, lines = generate(project)
+    test = "tests/test_entrances.py::test"
+    assert lines[:6] == [
+        f"caught  aspenfs/entrances.py:6  the guard `headroom.admit()` is dropped  {test}_full",
+        "missed  aspenfs/entrances.py:11  the guard `headroom.admit()` is dropped  (no test has such a case)",
+        f"caught  aspenfs/entrances.py:19  the guard `run_deletions` is dropped  {test}_time",
+        "missed  aspenfs/entrances.py:23  the guard `run_deletions` is dropped  (no test has such a case)",
+        "unreached  aspenfs/entrances.py:15",
+        "aspenfs/entrances.py: 5 generated, 2 caught, 2 missed, 1 unreached, 0 untried",
+    ]
+    assert code == 1
+
+
 def test_a_seed_repeats_its_sample_and_the_time_limit_is_no_failure(project):
     sample = "product.py:2", "--sample", "3", "--seed", "1"
     _, lines = generate(project, *sample)
@@ -150,12 +225,22 @@ def test_only_a_survivor_that_is_not_recorded_fails_a_run(project):
     gone = "product.py  is_expired  `age > 6` is negated"
     (project / survivors.SURVIVORS).write_text(f"{untried}\n{caught}\n{gone}\n")
     assert generate(project, "product.py:2", "--only", "age", "--record")[0] == 0
-    assert survivors.read(project) == {untried, "product.py  is_expired  `age > 7` becomes `age >= 7`"}
+    assert survivors.read(project) == dict.fromkeys(
+        (untried, "product.py  is_expired  `age > 7` becomes `age >= 7`"), survivors.UNREAD
+    )
     code, lines = generate(project, "product.py:2")
     assert code == 1
     assert [line for line in lines if line.startswith("new survivor")] == [
         "new survivor  product.py:2  `is_pinned` is always false"
     ]
+
+
+def test_recording_keeps_the_notes_of_tried_and_untried_survivors(project):
+    _, (tried, untried, new, *_) = add_switches("product.py", PRODUCT, 1)
+    notes = {survivors.entry_of(tried): "it saves time", survivors.entry_of(untried): "it changes a word"}
+    (project / survivors.SURVIVORS).write_text("".join(f"{entry}  # {notes[entry]}\n" for entry in notes))
+    survivors.record(project, [tried, new], [tried, new])
+    assert survivors.read(project) == notes | {survivors.entry_of(new): survivors.UNREAD}
 
 
 def test_equal_conditions_of_one_function_have_entries_of_their_own():
@@ -171,6 +256,13 @@ def test_a_path_outside_the_copy_is_refused(project):
 
 def test_the_listed_guards_and_their_tests_exist():
     guards = tomllib.loads((ROOT / GUARDS).read_text())
+    guards |= guards.pop(CALLERS)
     names = [*guards, *(test for tests in guards.values() for test in tests)]
     assert guards
     assert not [name for name in names if not (ROOT / name).exists()]
+
+
+def test_no_listed_guard_has_been_renamed():
+    package = "".join(path.read_text() for path in ROOT.glob("aspenfs/**/*.py"))
+    names = guard_calls.REFUSING_GUARDS | guard_calls.CLOCK_GUARDS
+    assert not [name for name in names if name.removeprefix("(") + "(" not in package]

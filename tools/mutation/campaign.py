@@ -1,7 +1,8 @@
 """Chooses the generated faults and their tests, tries each fault, and prints the verdicts.
 
 It works in a copy of the project, inside one session of pytest. Each test first runs without a fault, which
-shows how long it takes and which faults would change a condition in it. Only those faults run it again.
+shows how long it takes and which faults would change a condition or skip a refusal in it. Only those
+faults run it again.
 """
 
 import argparse
@@ -14,18 +15,19 @@ import sys
 import time
 import tomllib
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import chdir
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import pytest
 
-from tools.mutation import survivors
+from tools.mutation import guard_calls, survivors
 from tools.mutation.faults import SWITCH_MODULE, Fault, add_switches
 from tools.mutation.forks import Forks, Outcome, OutOfTime, Result
 
 GUARDS: Final = "tests/guards.toml"
+CALLERS: Final = "callers"  # its table with the tests of other files and folders, which call guards
 CAUGHT, MISSED, UNREACHED, UNTRIED = VERDICTS = "caught", "missed", "unreached", "untried"
 _FIRST_RUN_S: Final = 300  # the limit of a test whose duration is unknown, as in pyproject.toml
 # With a fault, a test hangs if it takes so many times as long as without, and these seconds more.
@@ -70,12 +72,18 @@ def run(options: argparse.Namespace, project: Path, root: Path, scratch: Path) -
 def _prepare_targets(options: argparse.Namespace) -> list[Target]:
     """Rewrites the chosen files, and installs their switch. Exits if the command line names nothing."""
     guards = tomllib.loads(Path(GUARDS).read_text(encoding="utf-8"))
-    lines_by_file = dict(map(_parse_place, options.generate or guards))
+    tests_of_callers = guards.pop(CALLERS, {})
+    whole_files = dict(map(_parse_place, options.generate or guards))  # each with its chosen lines, if any
+    callers = [] if options.generate else guard_calls.possible_callers()
     sources = {}
     fault_count = 0
     chosen = []
-    for file, lines in lines_by_file.items():
-        sources[file], faults = add_switches(file, Path(file).read_text(encoding="utf-8"), fault_count + 1)
+    for file in dict.fromkeys([*whole_files, *callers]):
+        source = Path(file).read_text(encoding="utf-8")
+        sources[file], faults = add_switches(
+            file, source, fault_count + 1, changes_conditions=file in whole_files
+        )
+        lines = whole_files.get(file)
         fault_count += len(faults)
         chosen += [
             fault
@@ -95,7 +103,8 @@ def _prepare_targets(options: argparse.Namespace) -> list[Target]:
         faults_by_file[fault.file].append(fault)
     targets = []
     for file, faults in faults_by_file.items():
-        test_files = _test_files(options.tests or guards.get(file) or _nearby_tests(Path(file)))
+        listed_tests = guards[file] if file in guards else _listed_tests(Path(file), tests_of_callers)
+        test_files = _test_files(options.tests or listed_tests or _nearby_tests(Path(file)))
         if not test_files:
             sys.exit(f"found no tests for {file}: name some with --tests")
         targets.append(Target(file, sorted(faults, key=lambda fault: fault.line), test_files))
@@ -123,6 +132,14 @@ def _inside_copy(name: str) -> str:
 def _test_files(names: Sequence[str]) -> list[str]:
     paths = [Path(_inside_copy(name)) for name in names]
     return [str(file) for path in paths for file in (path.rglob("test_*.py") if path.is_dir() else [path])]
+
+
+def _listed_tests(source: Path, tests_by_path: Mapping[str, list[str]]) -> list[str]:
+    """Returns the tests that are listed for a file, or else for the nearest folder above it."""
+    for path in map(str, (source, *source.parents)):
+        if path in tests_by_path:
+            return tests_by_path[path]
+    return []
 
 
 def _nearby_tests(source: Path) -> list[str]:

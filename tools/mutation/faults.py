@@ -4,6 +4,10 @@
 
 A condition is dropped by giving it the value with which it no longer decides: true in an `and`, false in an
 `or` or a `while`, and each of the two if it stands alone. It is still evaluated, so `:=` binds its name.
+
+The call of a guard (`guard_calls.py`) is dropped too. A guard that refuses is skipped, and a guard of the
+majority's time gets a clock that no other member has confirmed.
+
 Assertions get no faults, and neither does code outside functions, which has run before a test begins.
 """
 
@@ -12,6 +16,8 @@ import copy
 import re
 from collections import Counter
 from typing import Final, NamedTuple
+
+from tools.mutation import guard_calls
 
 SWITCH_MODULE: Final = "_mutant_switch"
 _NO_FAULT: Final = 0
@@ -29,10 +35,13 @@ class Fault(NamedTuple):
     occurrence: int  # of that change in that function, from 1
 
 
-def add_switches(file: str, source: str, first_number: int) -> tuple[str, list[Fault]]:
+def add_switches(
+    file: str, source: str, first_number: int, *, changes_conditions: bool = True
+) -> tuple[str, list[Fault]]:
     """Returns the rewritten source, and its faults in the order of their lines."""
-    rewriter = _Rewriter(file, first_number)
-    module = rewriter.visit(ast.parse(source, file))
+    module = ast.parse(source, file)
+    rewriter = _Rewriter(file, first_number, guard_calls.imported_clock_guards(module), changes_conditions)
+    rewriter.visit(module)
     # Only the docstring and imports from __future__ have to come before the new import.
     position = int(ast.get_docstring(module) is not None)
     position += sum(isinstance(node, ast.ImportFrom) and node.module == "__future__" for node in module.body)
@@ -60,8 +69,12 @@ def _switch_call(name: str, value: ast.expr, *numbers: int) -> ast.Call:
 
 
 class _Rewriter(ast.NodeTransformer):
-    def __init__(self, file: str, first_number: int) -> None:
+    def __init__(
+        self, file: str, first_number: int, clock_guards: set[str], changes_conditions: bool
+    ) -> None:
         self._file = file
+        self._clock_guards = clock_guards
+        self._changes_conditions = changes_conditions
         self._first_number = first_number
         self._functions: list[str] = []  # around the visited node, the outermost first
         self._occurrences = Counter[tuple[str, str]]()  # by function and change, so far
@@ -78,6 +91,12 @@ class _Rewriter(ast.NodeTransformer):
         match node:
             case ast.Assert():
                 return node
+            case ast.Expr() if guard_calls.names_of(node) & guard_calls.REFUSING_GUARDS:
+                return self._refusing_guard(node)
+            case ast.Name(id=name) if name in self._clock_guards:  # it may be an argument of `partial`
+                return _switch_call("clock_guard", node, self._add(node, f"the guard `{name}` is dropped"))
+            case _ if not self._changes_conditions:
+                pass
             case ast.If() | ast.IfExp() | ast.While():
                 dropped_as = (False,) if isinstance(node, ast.While) else _EITHER
                 test = self._condition(node.test, dropped_as)
@@ -92,6 +111,14 @@ class _Rewriter(ast.NodeTransformer):
             case ast.Compare() | ast.BoolOp() | ast.UnaryOp() if _is_boolean(node):
                 return self._condition(node, _EITHER)
         return self.generic_visit(node)
+
+    def _refusing_guard(self, statement: ast.Expr) -> ast.With:
+        """Returns `with refusing_guard(NUMBER) as IS_CALLED: if IS_CALLED: STATEMENT`."""
+        number = self._add(statement.value, f"the guard `{ast.unparse(statement)}` is dropped")
+        self.generic_visit(statement)
+        is_called = ast.Name("_mutant_is_called")
+        switch = ast.withitem(_switch_call("refusing_guard", ast.Constant(number)), is_called)
+        return ast.With([switch], [ast.If(is_called, [statement], [])], lineno=statement.lineno)
 
     def _condition(self, node: ast.expr, dropped_as: tuple[bool, ...]) -> ast.expr:
         """Gives faults to each part of a condition. `dropped_as` has the values that drop the whole of it."""

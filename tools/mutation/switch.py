@@ -6,12 +6,14 @@ daemons and commands that a test starts have the same fault, and their condition
 
 import mmap
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final
 
 NO_FAULT: Final = 0  # faults are numbered from 1
-REACHED: Final = 1  # the condition was evaluated
+REACHED: Final = 1  # the condition was evaluated, or the guard was called
 DIFFERS: Final = 2  # and the fault would have changed its result at least once
 
 with Path(__file__).with_suffix(".state").open("r+b") as _file:
@@ -31,11 +33,15 @@ def take_marks() -> list[tuple[int, int]]:
     return marks
 
 
-def _choose(number: int, right: Any, wrong: bool) -> Any:
-    if bool(right) != wrong:
+def _mark(number: int, differs: bool) -> None:
+    if differs:
         _state[number] = DIFFERS
     elif not _state[number]:
         _state[number] = REACHED
+
+
+def _choose(number: int, right: Any, wrong: bool) -> Any:
+    _mark(number, bool(right) != wrong)
     return wrong if _state[0] == number else right
 
 
@@ -47,6 +53,29 @@ def condition(value: Any, negated: int, always_true: int, always_false: int) -> 
     if always_false:
         value = _choose(always_false, value, False)
     return value
+
+
+@contextmanager
+def refusing_guard(number: int) -> Iterator[bool]:
+    """Yields whether to call a guard. Dropping the call makes a difference where the guard raises."""
+    _mark(number, differs=False)
+    try:
+        yield _state[0] != number
+    except Exception:
+        _mark(number, differs=True)
+        raise
+
+
+def clock_guard(guard: Callable[..., Any], number: int) -> Callable[..., Any]:
+    """Wraps a function of `cluster_time.py`, which trusts any clock that is not of that module's classes."""
+
+    def call(clock: Any, *arguments: Any) -> Any:
+        _mark(number, differs=type(clock).__module__ == guard.__module__)
+        if _state[0] == number:
+            clock = SimpleNamespace(time_ns=clock.time_ns, monotonic_ns=clock.monotonic_ns)
+        return guard(clock, *arguments)
+
+    return call
 
 
 class Operand:
