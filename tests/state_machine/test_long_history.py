@@ -27,6 +27,7 @@ from aspenfs.state_machine.types import delete, merge, put, set_attributes
 from tests.support.sizes import sized
 from tests.support.state_machine.entries import run, settle
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
+from tests.support.wrong_clock import a_year_ahead
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
@@ -112,6 +113,19 @@ def test_one_wrong_clock_neither_ends_the_week_nor_prolongs_it(store, wrong_ms):
     assert store.expired_until() is None
     store.clock.advance_ms(3 * DAY_MS + HOUR_MS)
     assert revisions[2] <= store.expired_until() < revisions[3]
+
+
+@pytest.mark.parametrize("voter_count", [1, 2])
+def test_revisions_and_spared_values_age_only_by_a_time_that_a_majority_has(store, voter_count):
+    for day in range(3):
+        store.write(put(b"k/a", b"%d" % day), after_ms=DAY_MS)
+    store.engine._clock = a_year_ahead(store.clock, voter_count)
+    assert bool(store.engine.retention_due(MIB)) == (voter_count == 1)
+    store.engine._clock = store.clock
+    store.spare_all()
+    store.engine._clock = a_year_ahead(store.clock, voter_count)
+    store.spare_all()
+    assert (b"1" in store.values(b"k/a")) == (voter_count == 2)
 
 
 def test_a_leader_whose_clock_is_in_the_past_lets_nothing_expire(store):

@@ -14,6 +14,7 @@ from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.service.end_dates import EndDates
 from tests.support.secrets.engines import run
 from tests.support.secrets.people import ACCOUNT, Place, believing  # noqa: F401 - a fixture
+from tests.support.wrong_clock import a_year_ahead
 
 ANN = "identity/entity/name/ann"
 DAY_MS = 86_400_000
@@ -86,5 +87,17 @@ def test_a_warning_precedes_the_recorded_end_and_only_a_new_date_lifts_it():
             await at.write(ANN, disabled=False)
         await at.write(ANN, disabled=False, until="", policies="a")
         assert await at.readable(child) == ["a"]
+
+    run(main)
+
+
+def test_a_member_whose_clock_is_ahead_disables_nobody():
+    async def main():
+        at = await Place().start()
+        await at.entity("ann", until=in_days(at, 9))
+        at.core.clock = a_year_ahead(at.clock)
+        await EndDates().look(at.core)
+        at.core.clock = at.clock
+        assert not (await at.read(ANN))["disabled"]
 
     run(main)

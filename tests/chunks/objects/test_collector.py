@@ -8,10 +8,10 @@ from aspenfs.chunks.bucket.port import ListedObject
 from aspenfs.chunks.local.format import digest_of
 from aspenfs.chunks.objects import orphan_objects, rows
 from aspenfs.chunks.objects.tier import SWEEP_S
-from aspenfs.cluster_time import Verdict
 from tests.chunks.objects.sites import CACHE_BYTES, chunks, later, site, virtual
 from tests.support.cluster.chunk_cluster import TrioClock, chunk
 from tests.support.waiting import until
+from tests.support.wrong_clock import a_year_ahead
 
 
 @virtual
@@ -91,8 +91,7 @@ async def test_an_object_that_a_backup_may_need_stays_while_the_clocks_have_no_m
         await s.store(f=[chunk(1)])
         await s.change(keep_until_ns=TrioClock().time_ns())
         with monkeypatch.context() as patch:
-            undecided = Verdict(None, None, TrioClock().time_ns(), is_confirmed=False)
-            patch.setattr("aspenfs.chunks.objects.collector.verdict_of", lambda clock: undecided)
+            patch.setattr(s[1].objects.tier.collector, "_clock", a_year_ahead(TrioClock()))
             await s.remove(b"f")
             for _ in range(4):
                 await later()
@@ -100,6 +99,16 @@ async def test_an_object_that_a_backup_may_need_stays_while_the_clocks_have_no_m
         await later(SWEEP_S)
         await later()
         assert not s.names()
+
+
+@virtual
+async def test_a_member_whose_clock_is_ahead_takes_no_upload_for_an_orphan(monkeypatch):
+    async with site() as s:
+        await s.store(f=[chunk(1)])
+        monkeypatch.setattr(s[1].objects.tier, "_clock", a_year_ahead(TrioClock()))
+        await s.bucket.put(rows.name_of(bytes(16)), b"")
+        await later(SWEEP_S)
+        assert len(s.names()) == 2
 
 
 @virtual

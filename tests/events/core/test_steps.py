@@ -8,6 +8,7 @@ from aspenfs.events.core.selection import EventSelection
 from aspenfs.limits import TXN_OPS_MAX
 from aspenfs.state_machine.types import put
 from tests.support.events.event_world import World, in_world
+from tests.support.wrong_clock import a_year_ahead
 
 
 @in_world
@@ -34,3 +35,12 @@ async def test_a_journal_is_trimmed_in_steps_and_every_selection_sees_the_gap(wo
     other = EventSelection(prefix="kv/b")
     [gap] = await world.events(start, other)
     assert other.matches(gap)
+
+
+@in_world
+async def test_a_member_whose_clock_is_ahead_trims_no_event(world: World) -> None:
+    start = await world.register()
+    await world.do(put(b"k/a", b""))
+    with patch.object(world.upkeep, "_clock", a_year_ahead(world.stream.clock)):
+        await world.settle()
+    assert await world.lines(start) == ["kv.write kv/a"]

@@ -1,5 +1,6 @@
 """What files/ does around a mount: what fails is tried again and never ends the mount."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -13,6 +14,7 @@ from aspenfs.features.files.service import maintenance
 from aspenfs.features.resources import Resources
 from aspenfs.host.periodic import AFTER_FAILURE_S
 from tests.support.files.volumes import CALLER, Setup, run
+from tests.support.wrong_clock import a_year_ahead
 
 
 def resources(setup: Setup) -> Resources:
@@ -131,5 +133,21 @@ def test_a_mount_begins_and_ends_without_a_majority(caplog: pytest.LogCaptureFix
         with patch.object(setup.tree.stats, "flush_atimes", side_effect=errors.NoQuorum("cut off")):
             await maintenance.end(resources(setup), setup.tree)
         assert "shutdown work on files is postponed until the next start: cut off" in caplog.messages
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize("voter_count", [1, 2])
+def test_the_trash_expires_only_by_a_time_that_a_majority_has(voter_count: int) -> None:
+    async def main() -> None:
+        setup = Setup()
+        await setup.volume.format()
+        ahead = replace(resources(setup), clock=a_year_ahead(setup.clock, voter_count))
+        with (
+            patch.object(setup.tree.trash, "expire", autospec=True) as expire,
+            trio.move_on_after(3 * maintenance.CARE_S),
+        ):
+            await maintenance.run(ahead, setup.tree)
+        assert expire.called == (voter_count == 1)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -2,6 +2,7 @@
 
 import io
 from random import Random
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -183,3 +184,11 @@ async def test_fsck_and_check_find_damage(team):
     damaged, *others = await pijul.faults()
     assert (damaged.partition(":")[0], others) == (f"change {EDIT.hash}", of_rows)
     await team.forge.delete("p", ADMIN)
+
+
+@in_team
+async def test_a_push_is_refused_inside_the_headroom(team):
+    pijul = await created(team)
+    team.forge.chunks.headroom.admit = AsyncMock(side_effect=errors.NoSpace("headroom"))
+    with pytest.raises(errors.NoSpace):
+        await push(pijul, ROOT)

@@ -12,6 +12,7 @@ from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import delete, put
 from tests.support.trees.subject import CountingEntropy, StepClock
+from tests.support.wrong_clock import a_year_ahead
 
 
 class Cluster:
@@ -102,3 +103,14 @@ def test_wrong_clocks_and_taken_names_do_not_stop_it():
 def test_a_schedule_that_cannot_work_is_refused(text):
     with pytest.raises(errors.InvalidArgument):
         schedule.parse(text)
+
+
+def test_a_member_whose_clock_is_ahead_takes_snapshots_by_the_true_time_and_deletes_none():
+    cluster = Cluster("daily=1", "2026-12-24T22:30")
+    cluster.names_at("2026-12-24T22:30")
+    store = cluster.catalog.store
+    cluster.catalog = Catalog(store, a_year_ahead(cluster.clock), trio.lowlevel.checkpoint)
+    assert cluster.names_at("2026-12-25T01:00") == ["daily-2026-12-24", "daily-2026-12-25"]
+    outvoted = Catalog(store, a_year_ahead(cluster.clock, voter_count=3), trio.lowlevel.checkpoint)
+    trio.run(schedule.change, outvoted, schedule.parse("daily=2"))
+    assert schedule.read(store).missed(cluster.clock.now_ns // 10**9 + 3 * 86_400)
