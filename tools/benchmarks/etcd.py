@@ -1,7 +1,7 @@
 """`-o etcd=` beside a real etcd: gets, puts and the time to a watcher, by gRPC and by JSON.
 
 One client process drives three members of each system, and spreads its clients over the members. Gets are
-linearizable. The column `empty` is our gRPC stack with a handler that does nothing; it shows what the stack
+linearizable. The column `empty` is a server of grpcio with a handler that does nothing; it shows what that
 and this client allow. The last rows are what many watches cost our three daemons, beside the same watches on
 the control socket.
 

@@ -1,8 +1,8 @@
 """The same random requests and the same stock clients against a real etcd and against `-o etcd=`.
 
 Answers must be equal, apart from revision numbers and the differences that docs/reference/etcd.md lists. It
-needs FUSE, and `etcd` and `etcdctl` on the PATH; the parts `node` and `patroni` need npm and PostgreSQL,
-and `hosts` needs network namespaces.
+needs FUSE, and `etcd` and `etcdctl` on the PATH; the parts `node`, `go` and `patroni` need npm, micromamba
+and PostgreSQL, and `hosts` needs network namespaces.
 """
 
 import argparse

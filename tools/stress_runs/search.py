@@ -58,7 +58,7 @@ def stress_runs(seed: int) -> dict[str, str]:
         **dict.fromkeys(("hard-clients", "chaos", "chaos-topics"), "--minutes 10"),
         **dict.fromkeys(("services", "kubernetes", "whole-values", "soak"), "--minutes 5"),
         **dict.fromkeys(("boot", "clients", "torture", "idle", "programs", "monitoring", "weekend"), ""),
-        **dict.fromkeys(("etcd", "vault", "ssh", "git-commands", "git-ssh", "proxy"), ""),
+        **dict.fromkeys(("etcd", "etcd-memory", "vault", "ssh", "git-commands", "git-ssh", "proxy"), ""),
         **dict.fromkeys(("gitea-import", "vault-import", "etcd-import"), ""),
         **dict.fromkeys(("pythons", "dependencies", "old-libfuse"), ""),
     }

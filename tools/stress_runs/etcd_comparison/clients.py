@@ -2,17 +2,21 @@
 
 import difflib
 import os
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+from tools.harness.conda import installed
 from tools.stress_runs.etcd_comparison.servers import ENVIRONMENT, Server
 
 HERE = Path(__file__).parent
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "aspenfs" / "etcd-clients"
 PYTHON_PACKAGES = ("aetcd==1.0.0", "patroni[etcd3]==4.1.5", "psycopg[binary]>=3.2,<4")
 NODE_PACKAGE = "etcd3@1.1.2"
-NAMES = ("etcdctl", "python", "node")
+GO_VERSION = "1.26"
+GO_MODULE = "go.etcd.io/etcd/client/v3@v3.7.5"
+NAMES = ("etcdctl", "python", "node", "go")
 
 
 def python_environment() -> Path:
@@ -23,9 +27,22 @@ def python_environment() -> Path:
     return CACHE / "python"
 
 
+def _go_program() -> Path:
+    """Builds the Go client's script in the user's cache. Debian's Go is too old for it."""
+    go = installed("go", GO_VERSION, "go-nocgo")
+    (module := CACHE / "go").mkdir(parents=True, exist_ok=True)
+    (module / "go.mod").write_text("module client\n")
+    shutil.copy(HERE / "with_go.go", module)
+    for words in ("get", GO_MODULE), ("mod", "tidy"), ("build", "-o", "client"):
+        subprocess.run([go, *words], cwd=module, env=os.environ | {"CGO_ENABLED": "0"}, check=True)
+    return module / "client"
+
+
 def _command(name: str) -> list[str | Path]:
     if name == "etcdctl":
         return ["bash", HERE / "with_etcdctl.sh"]
+    if name == "go":
+        return [_go_program()]
     if name == "python":
         return [python_environment() / "bin/python", "-I", HERE / "with_aetcd.py"]
     if not (CACHE / "node/node_modules/etcd3").exists():
@@ -35,7 +52,8 @@ def _command(name: str) -> list[str | Path]:
 
 
 def findings(name: str, etcd: Server, other: Server) -> Iterator[str]:
-    theirs, ours = (_transcript(_command(name), server) for server in (etcd, other))
+    command = _command(name)
+    theirs, ours = (_transcript(command, server) for server in (etcd, other))
     print(f"{name}: {len(theirs)} lines from etcd")
     if theirs[-1:] != ["done"]:
         yield "\n  ".join([f"{name} fails against etcd itself", *theirs[-20:]])

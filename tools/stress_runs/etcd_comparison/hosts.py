@@ -14,16 +14,16 @@ from contextlib import closing, suppress
 from datetime import UTC, datetime
 from ipaddress import ip_address
 
-import hpack
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-from hyperframe.frame import DataFrame, HeadersFrame, SettingsFrame
+from hyperframe.frame import PingFrame, RstStreamFrame
 
 from aspenfs.features.etcd.service.clients import HOST_CONNECTIONS_MAX
 from tests.support.mount.etcd_process import server_pid
 from tests.support.mount.networks import HostNetwork
 from tests.support.secrets.client_certificates import CA, DAY, Made
 from tests.support.waiting import wait_for
+from tests.support.web import grpc_frames
 from tools.harness.dispatch import CLEANUP, ROOT
 from tools.harness.figures import cpu_s, median, memory_mib
 from tools.harness.fixtures import new_cluster, scratch
@@ -100,15 +100,21 @@ def findings() -> Iterator[str]:
         yield f"the daemon logged a traceback:\n{log[-5000:]}"
 
 
-def _calls(path: str, count: int, size: int) -> bytes:
+def _calls(path: str, count: int, size: int, *, is_reset: bool = False) -> bytes:
     """The start of an HTTP/2 connection with `count` calls. Each sends `size` bytes of a longer request."""
-    encoder, frames = hpack.Encoder(), [SettingsFrame(), SettingsFrame(flags=["ACK"])]
-    fields = {":method": "POST", ":scheme": "https", ":path": path, ":authority": "node", "te": "trailers"}
-    fields |= {"content-type": "application/grpc", "token": "wrong"}
+    frames, block = [grpc_frames.START], grpc_frames.header_block(path, {"token": "wrong"})
     for stream in range(1, 2 * count, 2):
-        frames.append(HeadersFrame(stream, encoder.encode(fields), flags=["END_HEADERS"]))
-        frames += [DataFrame(stream, b"\0\0\x1f\0\0".ljust(16_000))] * (size // 16_000)
-    return b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"".join(frame.serialize() for frame in frames)
+        frames.append(grpc_frames.headers(stream, block))
+        frames.append(grpc_frames.data(stream, b"\0\0\x1f\0\0".ljust(size)[:size], is_last=False))
+        if is_reset:
+            frames.append(RstStreamFrame(stream).serialize())
+    return b"".join(frames)
+
+
+def _repeated_headers() -> bytes:
+    """Calls whose headers are as many as possible: each byte stands for one."""
+    calls = (grpc_frames.headers(stream, b"\x84" * 2000) for stream in range(1, 200, 2))
+    return grpc_frames.START + b"".join(calls)
 
 
 def _post(path: str, length: int) -> bytes:
@@ -118,6 +124,9 @@ def _post(path: str, length: int) -> bytes:
 LOADS = {
     "many calls": lambda: _calls("/etcdserverpb.Auth/Authenticate", 2000, 0),
     "large calls": lambda: _calls("/etcdserverpb.KV/Put", 20, 64_000),
+    "many resets": lambda: _calls("/etcdserverpb.KV/Put", 2000, 0, is_reset=True),
+    "many headers": _repeated_headers,
+    "many pings": lambda: grpc_frames.START + PingFrame().serialize() * 10_000,
     "large bodies": lambda: _post("auth/authenticate", 4_000_000) + bytes(3_999_999),
     "many requests": lambda: _post("kv/range", 0) * 5000,
 }
