@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.support.mount.mounting import BIN
+from tests.support.waiting import wait_for
 from tests.support.web.browser import ENTER, Browser, chromium
 from tools.harness.dispatch import ROOT
 
@@ -81,8 +82,8 @@ def review_the_patch(camera: Camera) -> None:
     camera.open(PATCH)
     camera.save("patch.png", "approved", last="#merge")
     camera.open(f"{PATCH}/changes")
-    with camera.browser.next_page():
-        camera.browser.type("#F1R4 .ask", ENTER)
+    camera.browser.type("#F1R4 .ask", ENTER)
+    assert wait_for(lambda: camera.browser.evaluate("document.querySelector('#F1R4 + tr textarea') !== null"))
     camera.browser.type("#F1R4 + tr textarea", comment)
     camera.save("review.png", "Approve")
 

@@ -554,9 +554,11 @@ def test_a_patch_is_reviewed_by_keyboard_and_merged_in_the_browser(site: Site, b
     assert git(work, "ls-remote", "origin", "main").startswith(git(work, "rev-parse", "HEAD"))
 
 
-def test_a_review_keeps_its_texts_through_buttons_and_links_and_is_sent_together(
-    site: Site, browser: Browser
+def test_without_scripts_a_review_keeps_its_texts_through_buttons_and_links_and_is_sent_together(
+    site: Site, browser: Browser, request: pytest.FixtureRequest
 ) -> None:
+    browser.allow_scripts(False)
+    request.addfinalizer(lambda: browser.allow_scripts(True))
     address, work = site.create(files={"password.py": b"a\nb\n", "other": b"1\n2\n"})
     (work / "other").write_text("1\n3\n")
     commit(work, "password.py", "a\nc\nd\n")

@@ -9,6 +9,7 @@ from xml.etree.ElementTree import Element, SubElement
 
 import requests
 
+from aspenfs.features.forge.web.pages import writing
 from aspenfs.features.secrets.web import copying
 from aspenfs.features.site.web.copy_button import COPY_SCRIPT
 
@@ -17,8 +18,8 @@ _FORGET_POST = 'history.replaceState(null, "", location.href);'
 
 
 def _without_own_script(response: requests.Response) -> str:
-    """Takes that exact script, or one of *Copy*, out of its page, once, if the CSP admits only it."""
-    scripts = [copying.SCRIPT] if 'id="fields"' in response.text else [COPY_SCRIPT]
+    """Takes one of the site's exact scripts out of its page, once, if the CSP admits only it."""
+    scripts = [copying.SCRIPT] if 'id="fields"' in response.text else [COPY_SCRIPT, writing.SCRIPT]
     if response.request.method == "POST" and not response.ok:
         scripts.append(_FORGET_POST)
     directives = response.headers.get("content-security-policy", "").split("; ")

@@ -113,6 +113,11 @@ class Browser:
         for command, params in (("setDeviceMetricsOverride", screen), ("setEmulatedMedia", media)):
             _call(f"{self._session}/goog/cdp/execute", {"cmd": f"Emulation.{command}", "params": params})
 
+    def allow_scripts(self, is_allowed: bool) -> None:
+        """Turns the scripts of pages on or off. `evaluate` works either way."""
+        command = {"cmd": "Emulation.setScriptExecutionDisabled", "params": {"value": not is_allowed}}
+        _call(f"{self._session}/goog/cdp/execute", command)
+
     def allow_clipboard(self) -> None:
         """Lets `evaluate` read and write the clipboard."""
         params = {"permissions": ["clipboardReadWrite", "clipboardSanitizedWrite"]}

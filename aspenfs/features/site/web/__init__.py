@@ -11,7 +11,7 @@ have these defences:
 - Markup in users' text: templates escape every value; Markdown has no schemes but http, https and mailto; its
   raw HTML is cut down to a list of tags and attributes; the CSP allows no script, inline style or framing.
   A few pages have one constant script each, which the CSP admits by its hash: an invitation's, those with a
-  button *Copy*, and a secret's editor after a refusal.
+  button *Copy*, those with the forge's comments, and a secret's editor after a refusal.
 - Active files: downloads are plain text, raster pictures or attachments, with `nosniff` and a CSP sandbox;
   SVG has its own type only for `Sec-Fetch-Dest: image`.
 - Code that reads differently from how it runs: files and diffs show control characters and bidirectional

@@ -86,6 +86,7 @@ FILTERS: Final = {
     "changed": changed,
     "counted": counted,
     "highlight": markup.highlight,
+    "hue": hue_of,
     "linked": markup.linked,
     "markdown": markup.markdown,
     "person": person,

@@ -10,7 +10,7 @@ fetch, so an import holds the host-local file `objects/import.lock`.
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -19,13 +19,16 @@ from aspenfs.features.forge.core.history import Commit, parse_commit
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs.ancestry import commits_between, is_ancestor, read_commit
 from aspenfs.features.forge.core.tracker.issue_store import IssueStore, head_mark
-from aspenfs.features.forge.core.tracker.items import CLOSED, ISSUE, OPEN, ItemEvent, TrackerItem
+from aspenfs.features.forge.core.tracker.items import CLOSED, ISSUE, OPEN, PATCH, ItemEvent, TrackerItem
 from aspenfs.features.forge.core.tracker.patch_push import SEARCHED_COMMITS_MAX
 from aspenfs.features.forge.core.txn_builder import TxnBuilder
 from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
+from aspenfs.lru import Lru
 
 NAMED_MAX: Final = 100  # issues that one text closes
 CLOSING_OPERATIONS: Final = 7  # of a transaction, for one issue
+PATCHES_EXAMINED: Final = 100  # the newest open ones, for those that will close an issue
+_NUMBERS_KEPT: Final = 50_000  # by `NamedIssues`, where each patch counts as ten
 _NUMBER: Final = r"(?:[\w./-]{1,200})?#[0-9]{1,10}\b"
 _CLOSES: Final = re.compile(
     r"(?<![\w/-])(?:clos(?:e[sd]?|ing)|fix(?:e[sd]|ing)?|resolv(?:e[sd]?|ing))(?::[ \t]*|[ \t]+)(?:issues? )?"
@@ -45,6 +48,36 @@ def named_issues(text: str, repository: str) -> list[int]:
         named = re.findall(r"([\w./-]*)#([0-9]+)", matched[1])
         numbers += [int(number) for place, number in named if place in ("", repository)]
     return list(dict.fromkeys(numbers))[:NAMED_MAX]
+
+
+class NamedIssues:
+    """Remembers the issues that each open patch names, since that takes reading its commits."""
+
+    def __init__(self) -> None:
+        self._by_patch: Lru[Hashable, frozenset[int]] = Lru(_NUMBERS_KEPT, overhead=10)
+
+    async def patches_closing(self, issues: IssueStore, number: int) -> list[TrackerItem]:
+        """Returns the open patches whose title, description or commits name an issue, the newest first."""
+        patches = [issues.item(patch) for patch in issues.numbers(PATCH, OPEN, limit=PATCHES_EXAMINED)]
+        return [patch for patch in patches if number in await self._named_by(issues, patch)]
+
+    async def _named_by(self, issues: IssueStore, patch: TrackerItem) -> frozenset[int]:
+        repository = issues.repository
+        name = repository.settings.name
+        # Each edit and each push adds an event. After a restore, a count of events can come again.
+        key = repository.id, name, patch.number, patch.event_count, patch.head
+        if (known := self._by_patch.get(key)) is not None:
+            return known
+        numbers = set(named_issues(f"{patch.title}\n{issues.body(patch.number)}", name))
+        base = patch.revisions[-1].base.encode()
+        with suppress(*_UNREADABLE):
+            for identity in await commits_between(
+                repository, base, patch.head.encode(), SEARCHED_COMMITS_MAX
+            ):
+                commit = parse_commit(identity, await read_commit(repository, identity))
+                numbers.update(named_issues(commit.message, name))
+                await repository.chunks.yield_to_loop()
+        return self._by_patch.keep(key, frozenset(numbers), len(numbers))
 
 
 async def find_closed(issues: IssueStore, change: RefChange, merged: TrackerItem | None) -> dict[int, str]:

@@ -184,6 +184,7 @@ async def refs(prefix: bytes, repository_visit: RepositoryVisit) -> WebPage:
     if default in names:
         names.insert(0, names.pop(names.index(default)))
     ref_rows = []
+    patches = {}  # the numbers of the open ones, by the name of their branch
     for name in names[(page - 1) * ROWS : page * ROWS]:
         tip = None
         with suppress(errors.NotFound, errors.TooLarge):  # a tag may name any object
@@ -196,8 +197,11 @@ async def refs(prefix: bytes, repository_visit: RepositoryVisit) -> WebPage:
                 await _annotation(repository_visit, name),
             )
         )
+        if prefix == HEADS:
+            branch = name.removeprefix(HEADS)
+            patches[branch] = repository_visit.tracker.following(branch.decode(errors="replace"))
         await trio.lowlevel.checkpoint()
     tab = "branches" if prefix == HEADS else "tags"
     return repository_visit.page(
-        "refs.html", tab, found=ref_rows, page=page, has_more=len(names) > page * ROWS
+        "refs.html", tab, found=ref_rows, patches=patches, page=page, has_more=len(names) > page * ROWS
     )

@@ -18,18 +18,18 @@ _REPLY: Final = re.compile(r"body:([0-9]{1,9})")
 _LINE: Final = re.compile(r"body:([0-9]{1,9}):(old|new):([0-9]{1,9}):((?:[0-9a-f]{2})+)")
 
 
-def line_field(revision: int, at: LinePosition) -> str:
-    """Returns the name of the form's field that starts a thread on a line.
-
-    `at` counts the lines of the revision itself, which stay when the target moves.
-    """
-    return f"body:{revision}:{at.side}:{at.line}:{at.path.hex()}"
-
-
 class LineComment(NamedTuple):
     field: str
     revision: int
     position: LinePosition
+
+
+def line_comment(revision: int, at: LinePosition) -> LineComment:
+    """Returns the start of a thread on a line, with the name of its field.
+
+    `at` counts the lines of the revision itself, which stay when the target moves.
+    """
+    return LineComment(f"body:{revision}:{at.side}:{at.line}:{at.path.hex()}", revision, at)
 
 
 def line_comments(form: Mapping[str, str]) -> list[LineComment]:

@@ -68,6 +68,24 @@ async def test_a_merge_closes_what_the_patch_names_also_beyond_one_transaction(t
 
 
 @in_team
+async def test_an_issue_knows_the_open_patches_that_will_close_it(team: Team):
+    tracker = team.tracker
+
+    async def closing():
+        return [patch.number for patch in await team.forge.named_issues.patches_closing(tracker, 1)]
+
+    await tracker.open_issue(READER, "Broken")
+    await team.push(FOR_MAIN, await team.commit(await team.commit(team.first), message=b"Fixes #1"))
+    await team.propose(message=b"See #1, fixes other/repository#1")
+    assert await closing() == [2]
+    await tracker.edit(3, ANN, body="Closes #1")
+    assert await closing() == [3, 2]
+    await team.push(FOR_MAIN + "%patch=2", await team.commit(team.first, message=b"Half of it"))
+    await tracker.edit(3, ANN, state="closed")
+    assert await closing() == []
+
+
+@in_team
 async def test_a_push_warns_of_each_issue_that_it_has_failed_to_close(team: Team, monkeypatch):
     async def fail(*_):
         raise errors.NoQuorum("no leader")

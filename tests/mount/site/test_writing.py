@@ -1,0 +1,191 @@
+"""Writing a review in Chromium: drafts, previews, and the way through a long diff."""
+
+import itertools
+import json
+
+import pytest
+
+from tests.mount.site.team import MARKUP
+from tests.support.forge.gits import commit, git, make
+from tests.support.waiting import wait_for
+from tests.support.web.browser import ENTER, chromium
+
+SMALL_LOG = True
+FORGE = {"forge/*": "read update"}
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def ann(shared_team):
+    return shared_team.person(FORGE, "ann")
+
+
+@pytest.fixture(scope="module")
+def browser(shared_team, ann):
+    shared_team.mount.extend()
+    with chromium() as started:
+        started.sign_in(shared_team.url, ann.token)
+        yield started
+
+
+def create(team, ann):
+    """Returns the name of a new repository with Ann's issue 1, and the address of that issue."""
+    name = f"r{next(_numbers)}"
+    team.call("forge.create", name=name, writers=["ann"])
+    ann.post(f"/forge/{name}/-/issues/new", {"title": "Broken", "body": "Since today.", "labels": "bug, ui"})
+    return name, f"/forge/{name}/-/issues/1"
+
+
+def propose(team, name):
+    """Opens patch 2 from the branch `topic`, with three long files. Its commit closes issue 1."""
+    work = make(team.mount.base / name, 1)
+    bare = team.mount.mountpoint / f"forge/{name}.git"
+    git(work, "push", bare, "main")
+    (work / "src").mkdir()
+    for path in ("a.py", "src/b.py", "src/c.py"):
+        commit(work, path, "line\n" * 100)
+    git(work, "commit", "--allow-empty", "-m", "Fixes #1")
+    git(work, "push", bare, "HEAD:refs/heads/topic", "main:refs/heads/other")
+    team.call("tracker.open_patch", name=name, source="topic", title="Mend")
+    return f"/forge/{name}/-/patches/2"
+
+
+def until(browser, expression):
+    assert wait_for(lambda: browser.evaluate(f"Boolean({expression})")), (expression, browser.text())
+
+
+def texts(browser):
+    """Returns what the page's visible boxes hold, once its script has restored them."""
+    until(browser, "document.getElementById('writing').dataset.ready")
+    boxes = "[...document.querySelectorAll('textarea')].filter(box => box.checkVisibility())"
+    return [text for text in browser.evaluate(f"{boxes}.map(box => box.value)") if text]
+
+
+def top_of(browser, selector):
+    return browser.evaluate(f"Math.round(document.querySelector('{selector}').getBoundingClientRect().top)")
+
+
+def press(browser, selector):
+    with browser.next_page():
+        browser.type(selector, ENTER)
+
+
+def test_an_issue_shows_its_patch_and_coloured_labels_and_a_branch_links_to_its_patch(team, ann):
+    name, issue = create(team, ann)
+    assert ann.get(issue).all("#closing") == []
+    patch = propose(team, name)
+    page = ann.get(issue)
+    assert page.link("Mend #2") == team.url + patch
+    assert len({label.get("class") for label in page.all("#labels/a")}) == 2
+    branches = ann.get(f"/forge/{name}/-/branches")
+    assert branches.link("Patch #2") == team.url + patch
+    assert (branches.text().count("New patch"), branches.link("New patch")[-6:]) == (1, "=other")
+
+
+def test_a_preview_needs_no_script_and_stores_nothing(team, ann):
+    _, issue = create(team, ann)
+    address, fields = ann.get(issue).form("comment")
+    del fields["action"]
+    page = ann.post(address, fields | {"preview": "body", "body": f"*Really* {MARKUP}"})
+    assert (page.text("#preview//em"), page.all("#leak")) == ("Really", [])
+    assert ann.get(issue).all("#comment-1") == []
+
+
+def test_a_draft_lasts_until_it_is_stored(team, ann, browser):
+    name, issue = create(team, ann)
+    text = "Très *bien*\n\nthanks"
+    browser.open(team.url + issue)
+    browser.type("#reply textarea", text)
+    browser.click("#reply .switch button:last-child")
+    until(browser, "document.querySelector('#reply .preview em')?.checkVisibility()")
+    browser.reload()
+    assert texts(browser) == [text]
+    browser.click("#labels summary")
+    press(browser, "#labels [name=labels]")
+    assert texts(browser) == [text]
+    browser.follow("Issues")
+    browser.follow("Broken")
+    assert texts(browser) == [text]
+
+    team.call("forge.set", name=name, readers=["nobody"], writers=["nobody"])
+    browser.follow("Comment")
+    assert "Broken" not in browser.text()
+    team.call("forge.set", name=name, writers=["ann"])
+    browser.open(team.url + issue)
+    assert texts(browser) == [text]
+    browser.follow("Comment")
+    assert (browser.text("#comment-1 em"), texts(browser)) == ("bien", [])
+    browser.type("#reply textarea", text)  # the same text is a new draft
+    browser.reload()
+    assert texts(browser) == [text]
+
+
+def test_the_draft_of_an_edit_overwrites_no_later_edit_unseen(team, ann, browser):
+    name, issue = create(team, ann)
+    browser.open(team.url + issue)
+    assert 0 < top_of(browser, "#description summary") - top_of(browser, "#description header") < 20
+    browser.click("#description summary")
+    browser.type("#description textarea", " Mine.")
+    team.call("tracker.edit", name=name, number=1, body="Theirs.")
+    browser.reload()
+    assert texts(browser) == ["Since today. Mine."]
+    browser.follow("Save")
+    assert "Theirs." in browser.text("[role=alert]")
+    browser.follow("Save")
+    assert (browser.text("#description > .prose"), texts(browser)) == ("Since today. Mine.", [])
+
+
+def test_a_long_diff_keeps_its_navigation_its_place_its_folds_and_its_drafts(team, ann, browser):
+    name, _ = create(team, ann)
+    patch = team.url + propose(team, name)
+    browser.emulate(1440)
+    browser.open(f"{patch}/changes")
+    browser.click("#F1 > summary strong")
+    for line in (60, 50):
+        browser.evaluate(f"document.getElementById('F2R{line}').scrollIntoView()")
+        browser.type(f"#F2R{line} .ask", ENTER)
+        until(browser, f"document.activeElement.matches('#F2R{line} + tr textarea')")
+        browser.type(f"#F2R{line} + tr textarea", f"Line {line}")
+    for selector in ("#F2 > summary", ".changed-files .finish", ".changed-files li:last-child"):
+        assert 0 <= top_of(browser, selector) < 300, selector
+    listed = [line for line in browser.text(".changed-files ul").splitlines() if not line.startswith("+")]
+    assert (listed, browser.text(".changed-files [aria-current] .grow")) == (
+        ["a.py", "src/", "b.py", "c.py"],
+        "b.py",
+    )
+    assert browser.text(".changed-files .finish") == "Finish review (2 unsent)"
+    place = top_of(browser, "#F2R50")
+    press(browser, "#F2R50 + tr [name=action]")
+    assert texts(browser) == ["Line 60"]
+    assert abs(top_of(browser, "#F2R50") - place) <= 1
+    assert "Line 50" in browser.text("#F2R50 + tr .thread")
+
+    browser.follow("Side by side")
+    assert texts(browser) == ["Line 60"]
+    assert browser.evaluate("[...document.querySelectorAll('.file')].map(file => file.open)") == [0, 1, 1]
+    assert browser.evaluate("document.querySelector('tr:has(#F2R60) + tr textarea').value") == "Line 60"
+    browser.follow("Conversation")
+    assert (texts(browser), browser.count_tabs()) == (["Line 60"], 1)
+    assert "b.py:60 in revision 1" in browser.text("#unplaced")
+    browser.follow("Approve")
+    threads = json.loads(team.mount.aspen("review", "threads", name, "2", "--json"))
+    assert [(one["origin"]["line"], one["comments"][0]["text"]) for one in threads] == [
+        (50, "Line 50"),
+        (60, "Line 60"),
+    ]
+    assert texts(browser) == []
+
+
+def test_drafts_are_kept_from_the_next_person_and_end_with_the_sign_out(team, ann, browser):
+    name, _ = create(team, ann)
+    address = f"{team.url}/forge/{name}/-/issues/new"
+    browser.open(address)
+    browser.type("textarea", "Private")
+    browser.sign_in(team.url, team.admin.token)  # as after a session that has expired
+    browser.open(address)
+    assert (texts(browser), browser.evaluate("localStorage.length")) == ([], 0)
+    browser.type("textarea", "Private")
+    assert browser.evaluate("localStorage.length") == 1
+    browser.follow("Sign out")
+    assert browser.evaluate("localStorage.length") == 0
+    browser.sign_in(team.url, ann.token)
