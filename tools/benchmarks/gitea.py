@@ -40,6 +40,7 @@ from tools.stress_runs.gitea_server import Browser, Gitea
 QUICK = "--rounds 1 --lfs-mib 16 --issues 3 --load-s 0.5"
 FILE_BYTES = 20_000  # the file of the pages is the one that is nearest to this size
 COMMIT_LINES, PATCH_LINES = 100, 500  # likewise, by their changed lines
+TEXT = "Some *text* with `code` and a [link](https://example.org).\n\n" * 5
 SLOW_PAGES = ("search", "blame", "archive")
 
 
@@ -73,10 +74,8 @@ def commits_of_size(source, *sizes):
     return [min(lines, key=lambda one, size=size: abs(lines[one] - size)) for size in sizes]
 
 
-def start(arguments, work):
-    """Fills Gitea, and imports its repository. Returns both sides, and the mount."""
-    source, gitea, repository = work / "source", Gitea(), "/repos/ann/real"
-    git(work, "clone", "-q", str(arguments.source.resolve()), "source")
+def choose_samples(source):
+    """Makes HEAD the branch main. Returns the file, the commit and the patch's commit for the pages."""
     git(source, "checkout", "-q", "-B", "main")
     listed = [line.split(maxsplit=4) for line in git(source, "ls-tree", "-rl", "main").splitlines()]
     files = [(abs(int(size) - FILE_BYTES), name) for _, kind, _, size, name in listed if kind == "blob"]
@@ -84,24 +83,13 @@ def start(arguments, work):
         1
     ]
     changed, proposed = commits_of_size(source, COMMIT_LINES, PATCH_LINES)
-    gitea.api("POST", "/user/repos", name="real", private=True, default_branch="main")
-    gitea.push(
-        source, "ann/real", "main", f"{proposed}~:refs/heads/base", f"{proposed}:refs/heads/topic", "--tags"
-    )
-    text = "Some *text* with `code` and a [link](https://example.org).\n\n" * 5
-    for number in range(arguments.issues):
-        gitea.api("POST", f"{repository}/issues", title=f"Issue {number}", body=text)
-        gitea.api("POST", f"{repository}/issues/1/comments", body=text)
-    patch = gitea.api("POST", f"{repository}/pulls", title="A patch", head="topic", base="base")["number"]
-    gitea.settle()
+    return file, changed, proposed
 
-    server = Server(mount := new_mount())
-    mount.start(f"http=127.0.0.1:{server.port}")
-    server.init_secrets()
-    options = ("--gitea", "--token-file", "-", "--writer", "ann")
-    mount.aspen("forge", "import", f"{gitea.url}/ann/real", *options, stdin=gitea.tokens["ann"].encode())
-    token, directory, words = server.token("ann"), file.rpartition("/")[0], arguments.search
-    pages = {
+
+def page_paths(file, changed, patch, words):
+    """Returns each page's path below the repository, here and in Gitea."""
+    directory = file.rpartition("/")[0]
+    return {
         "home": ("", ""),
         "directory": (f"/-/tree/main/{directory}", f"/src/branch/main/{directory}"),
         "file": (f"/-/tree/main/{file}", f"/src/branch/main/{file}"),
@@ -116,6 +104,30 @@ def start(arguments, work):
         "search": (f"/-/search/main?q={words}", f"/search?q={words}"),
         "archive": ("/-/archive/main.tar.gz", "/archive/main.tar.gz"),
     }
+
+
+def start(arguments, work):
+    """Fills Gitea, and imports its repository. Returns both sides, and the mount."""
+    source, gitea, repository = work / "source", Gitea(), "/repos/ann/real"
+    git(work, "clone", "-q", str(arguments.source.resolve()), "source")
+    file, changed, proposed = choose_samples(source)
+    gitea.api("POST", "/user/repos", name="real", private=True, default_branch="main")
+    gitea.push(
+        source, "ann/real", "main", f"{proposed}~:refs/heads/base", f"{proposed}:refs/heads/topic", "--tags"
+    )
+    for number in range(arguments.issues):
+        gitea.api("POST", f"{repository}/issues", title=f"Issue {number}", body=TEXT)
+        gitea.api("POST", f"{repository}/issues/1/comments", body=TEXT)
+    patch = gitea.api("POST", f"{repository}/pulls", title="A patch", head="topic", base="base")["number"]
+    gitea.settle()
+
+    server = Server(mount := new_mount())
+    mount.start(f"http=127.0.0.1:{server.port}")
+    server.init_secrets()
+    options = ("--gitea", "--token-file", "-", "--writer", "ann")
+    mount.aspen("forge", "import", f"{gitea.url}/ann/real", *options, stdin=gitea.tokens["ann"].encode())
+    token = server.token("ann")
+    pages = page_paths(file, changed, patch, arguments.search)
     ours = Side(
         "aspenfs",
         f"http://ann:{token}@127.0.0.1:{server.port}/forge/real.git",
