@@ -662,7 +662,8 @@ def test_a_branch_is_proposed_discussed_line_by_line_mended_and_merged(site: Sit
     waiting = ann.get("/waiting")
     assert f"{name} · patch #2 by ann" in waiting.text("#mend")
     assert f"{name} · issue #1" in waiting.text("#assigned")
-    assert f" {name} · " not in bob.get("/waiting").text()
+    waiting = bob.get("/waiting")
+    assert waiting.text().count(f" {name} · ") == waiting.text("#answered").count(f" {name} · ") == 1
     Visitor(site.url).get("/waiting", 401)
     assert re.search(rf"review +{name} +patch +2", asks("review waiting"))
 
