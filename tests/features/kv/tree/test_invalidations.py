@@ -3,11 +3,13 @@
 import os
 import random
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
 from aspenfs import errors
 from aspenfs.features.kv.tree.key_space import MARKERS
+from aspenfs.state_machine import levels
 from aspenfs.state_machine.memory_state import MemoryState
 from aspenfs.state_machine.types import Record, delete, delete_range, put
 from aspenfs.vfs.tree import Invalidation, SetAttr
@@ -212,6 +214,22 @@ def test_deleting_many_keys_does_not_walk_over_all_that_went_before(order: str) 
             engine.submit(engine.txn_command([], [delete(key) for key in keys[first : first + 100]])[0])
         assert entries(kv) == {(kv.tree.root, b"implied")} | {(directory, key[10:]) for key in keys}
         assert passed < 10 * len(keys)
+
+    run(test)
+
+
+@pytest.mark.parametrize("left_count", [0, 1])
+def test_a_deletion_of_many_keys_looks_for_the_rest_of_their_directory_once(left_count, monkeypatch):
+    async def test(kv: KVSetup) -> None:
+        await kv.store.require_level(levels.FOLDER_TIMES)
+        await kv.store.txn([], [put(b"k/implied/%02d" % number, b"") for number in range(50 + left_count)])
+        await known(kv, b"implied")
+        entries(kv)
+        searches = Mock(wraps=kv.tree.space.is_there)
+        monkeypatch.setattr(kv.tree.space, "is_there", searches)
+        await kv.store.txn([], [delete_range(b"k/implied/", b"k/implied/50")])
+        assert ((kv.tree.root, b"implied") in entries(kv)) == (left_count == 0)
+        assert searches.call_count == 1
 
     run(test)
 
