@@ -59,7 +59,7 @@ SUITES: Final = {
     "refs": Suite(forge.refs, 100),
     "commits": Suite(forge.commits, 300),
     "repositories": Suite(forge.repositories, 10),
-    "topics": Suite(topics.topics, 20),
+    "topics": Suite(topics.topics, 10),
     "client-mount": Suite(clients.client_mount, 100),
     "clients": Suite(clients.many_clients, 10),
 }
