@@ -109,6 +109,13 @@ def test_the_page_of_an_invitation_has_the_line_too(member):
     assert line.replace("--user max", "--user eva") in added.stderr.decode()
 
 
+def test_behind_a_proxy_of_the_same_name_the_line_has_no_fingerprint(member):
+    member.node.aspen("account", "add", "pia", "--password-file", "-", stdin=PASSWORD.encode())
+    member.browse("/sign-in", mount="userpass", username="pia", password=PASSWORD)
+    line = line_on(member.browse("/account", "-H", "X-Forwarded-Proto: https"))
+    assert line.endswith(f"{member.url} --user pia --git")
+
+
 def test_a_view_of_the_line_is_not_audited_as_an_act_of_root(member):
     member.node.aspen("account", "add", "ida", "--password-file", "-", stdin=PASSWORD.encode())
     member.browse("/sign-in", mount="userpass", username="ida", password=PASSWORD)

@@ -27,9 +27,9 @@ class Member:
         laptop.says(json.loads(self.node.aspen(*adding, stdin=PASSWORD.encode()))["install"], PASSWORD)
         return laptop
 
-    def browse(self, path, **form):
+    def browse(self, path, *options, **form):
         jar = f"{self.node.base}/cookies"
         command = ["curl", "-fsS", "--noproxy", "*", "--cacert", str(self.authority), "-b", jar, "-c", jar]
         for name, value in form.items():
             command += ["--data-urlencode", f"{name}={value}"]
-        return self.node.run(*command, "-H", f"Origin: {self.url}", self.url + path).stdout.decode()
+        return self.node.run(*command, *options, "-H", f"Origin: {self.url}", self.url + path).stdout.decode()

@@ -39,7 +39,7 @@ async def answer(core: AccessCore, by: CallerCredentials, visit: Visit, person: 
     signs_out = choice == "yes"
     if action == "invite-again":
         reset = {"name": str(chosen_login(visit, person)), "end_password": signs_out}
-        address = await core.login_address(visit.origin)
+        address = await visit.login_address(core)
         values |= with_link(visit, await invitations.invite_again(core, by, reset), address)
     elif action == "reset-factor":
         await core.request(

@@ -15,6 +15,8 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from aspenfs import errors
+from aspenfs.access.core.logins.login_address import LoginAddress
+from aspenfs.access.core.router import AccessCore
 from aspenfs.features.site.web.forms import ShownState
 from aspenfs.limits import HTTP_QUERY_FIELDS_MAX
 from aspenfs.web.connection import HttpPeer
@@ -163,6 +165,13 @@ class Visit:
         if not 1 <= page <= PAGES_MAX:
             raise errors.InvalidArgument(f"page: must be a number from 1 to {PAGES_MAX}")
         return page
+
+    async def login_address(self, core: AccessCore) -> LoginAddress:
+        """Returns the address for links and printed logins."""
+        if "x-forwarded-proto" in self.request.headers:
+            # The proxy has its own certificate, even if this member's covers the same name.
+            return LoginAddress(self.origin)
+        return await core.login_address(self.origin)
 
     def paged(self, rows: Sequence[Any]) -> dict[str, Any]:
         """Returns this page's `rows` of a list, with `page` and `has_more` for the macro `pager`."""

@@ -128,7 +128,7 @@ async def _page(visit: Visit, requester: Requester, new_token: str = "") -> WebP
     sessions = [session for session in held if session["kind"] != "personal-token"]
     values = {"account": account, "new_token": new_token, "ttls_s": sorted(ttls_s), **visit.paged(sessions)}
     values["devices"] = await requester.service.secrets.opened().logins.sign_ins.devices(values["rows"])
-    address = await requester.service.secrets.login_address(visit.origin)
+    address = await visit.login_address(requester.service.secrets)
     values["install"] = address.installing_command(*_login_options(account["password_logins"]))
     values["is_recent"] = visit.is_recent
     values["password_chars_min"] = accounts.PASSWORD_CHARS_MIN
