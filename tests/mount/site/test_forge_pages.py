@@ -181,7 +181,7 @@ def test_a_person_signs_in_by_password_or_at_a_provider(site: Site) -> None:
         assert page.response.headers["refresh"] == f"0; url={(url := page.link('Continue at your provider'))}"
         visitor.get(callback, 401, params=issuer.authorize(foreign))
         assert visitor.get(callback, params=issuer.authorize(url)).response.url == f"{site.url}/cluster?a=b"
-    visitor.get(callback, 401)
+    assert visitor.get(callback).response.url == f"{site.url}/"
     visitor.get("/cluster")
     for name in "firm", "userpass":
         ask("delete", f"sys/auth/{name}")

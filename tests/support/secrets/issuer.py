@@ -5,7 +5,8 @@
         token = issuer.token(GITHUB, ref="refs/heads/x")
 
 It signs with cryptography alone, so the product's JOSE library is not its own judge. At `/authorize` the
-person `issuer.person` is signed in already, and the browser is sent back at once.
+person `issuer.person` is signed in already, and the browser is sent back at once. If the issuer `asks`, it
+first shows a page with the buttons Allow and Deny.
 """
 
 import base64
@@ -24,6 +25,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa,
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 CLIENT_ID, CLIENT_SECRET = "aspen", "s3cret: +/é"
+_CONSENT = b'<form method="post"><button>Allow</button><button name="deny" value="1">Deny</button></form>'
 GITHUB = {
     "jti": "0b5f2c8e-7d1a-4c56-9a53-2f1f6d0c9e11",
     "sub": "repo:acme/shop:ref:refs/heads/main",
@@ -146,6 +148,7 @@ class Issuer:
         self.keys, self.now = [SigningKey(algorithm)], now
         self.requests, self.answers, self.running = Counter(), {}, threading.Event()
         self.person = {"sub": "248289761001", "email": "ann@example.net"}  # in the ID token
+        self.asks = False
         self.user_info = {"groups": ["ops", "web"]}
         self.discovery, self.client_secret, self._codes = {}, CLIENT_SECRET, {}
         self._server = _Server(("127.0.0.1", 0), _Handler)
@@ -236,8 +239,11 @@ class _Handler(BaseHTTPRequestHandler):
         issuer.requests[path] += 1
         issuer.running.wait()
         location = f"{issuer.url}/keys"
-        if path == "/authorize":
-            location = f"{dict(parse_qsl(query))['redirect_uri']}?{urlencode(issuer.authorize(self.path))}"
+        if path == "/authorize" and issuer.asks and self.command == "GET":
+            status, body = 200, _CONSENT
+        elif path == "/authorize":
+            back = {"error": "access_denied"} if "deny" in form else issuer.authorize(self.path)
+            location = f"{dict(parse_qsl(query))['redirect_uri']}?{urlencode(back)}"
             status, body = 302, {}
         else:
             status, body = issuer.answers.get(path) or issuer.answer(
@@ -245,7 +251,7 @@ class _Handler(BaseHTTPRequestHandler):
             )
         body = body if isinstance(body, bytes) else json.dumps(body).encode()
         self.send_response(status)
-        self.send_header("content-type", "application/json")
+        self.send_header("content-type", "text/html" if body is _CONSENT else "application/json")
         self.send_header("content-length", str(len(body)))
         if status == 302:
             self.send_header("location", location)

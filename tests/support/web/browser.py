@@ -88,6 +88,25 @@ class Browser:
     def text(self, selector: str = "body") -> str:
         return str(_call(f"{self._element('css selector', selector)}/text", method="GET"))
 
+    def cookies(self) -> dict[str, dict[str, Any]]:
+        """Returns the present page's cookies with their attributes, by name."""
+        return {cookie["name"]: cookie for cookie in _call(f"{self._session}/cookie", method="GET")}
+
+    def delete_cookies(self) -> None:
+        _call(f"{self._session}/cookie", method="DELETE")
+
+    def wait_for_words(self, words: str) -> None:
+        """Waits for a page with these words, to which the browser goes by itself."""
+
+        def is_shown() -> bool:
+            with suppress(Refused):  # between two pages
+                return words in self.evaluate(
+                    "document.readyState == 'complete' ? document.body.innerText : ''"
+                )
+            return False
+
+        assert wait_for(is_shown, DEADLINE_S), self.text()
+
     def count_tabs(self) -> int:
         return len(_call(f"{self._session}/window/handles", method="GET"))
 
