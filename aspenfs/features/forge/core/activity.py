@@ -68,7 +68,7 @@ def last_push_ns(repository: Repository) -> int:
 
 def of_refs(repository: Repository, updates_max: int) -> list[Activity]:
     """Returns the last change of each branch and tag among the latest updates. One push gives one."""
-    found = []
+    activities = []
     seen_refs = set()
     times_ns = set()
     for entry in reflog.latest(repository, updates_max):
@@ -88,8 +88,8 @@ def of_refs(repository: Repository, updates_max: int) -> list[Activity]:
             ref.split(b"/", 2)[2].decode(errors="backslashreplace"),
             ref=ref,
         )
-        found.append(activity)
-    return found
+        activities.append(activity)
+    return activities
 
 
 def latest_items(repository: Repository, changed: Iterable[int], newest_max: int) -> list[TrackerItem]:
