@@ -72,6 +72,20 @@ def test_an_unread_body_is_never_taken_for_a_request():
         assert drain(client).count(b"HTTP/1.1") == 1
 
 
+@pytest.mark.parametrize(
+    "framing",
+    [
+        b"Content-Length: 2, 2\r\n\r\nab",
+        b"Content-Length: 0\r\nTransfer-Encoding: Chunked\r\n\r\n2\r\nab\r\n0\r\n\r\n",
+        b"Content-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n1\r\nb\r\n0\r\n\r\n",
+    ],
+)
+def test_a_body_ends_where_the_parser_ends_it(framing):
+    with served(routes) as server:
+        answer = server.raw(b"POST /echo HTTP/1.1\r\nHost: a\r\n" + framing + post(b"echo", 4) + b"next")
+    assert [part.partition(b"\r\n\r\n")[2] for part in answer.split(b"HTTP/1.1")[1:]] == [b"ab", b"next"]
+
+
 def test_a_client_that_waits_for_leave_to_send_gets_it():
     with served(routes) as server, server.connect() as client:
         client.sendall(post(b"echo", 2).replace(b"Host", b"Expect: 100-continue\r\nHost"))
