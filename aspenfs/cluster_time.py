@@ -74,7 +74,7 @@ class ClusterClock:
 
     def __init__(self, host: Clock) -> None:
         self._host_ns = host.time_ns
-        self._boot_ns = host.monotonic_ns
+        self._boot_ns = self.monotonic_ns = host.monotonic_ns
         self._node = 0
         self._voters: Callable[[], Collection[int]] = lambda: (0,)
         self._ask_members: Callable[[], Awaitable[None]] = _ask_nobody
@@ -88,9 +88,6 @@ class ClusterClock:
         if chosen is not None and chosen.is_in_force:
             return self._boot_ns() + chosen.offset_ns
         return self._host_ns()
-
-    def monotonic_ns(self) -> int:
-        return self._boot_ns()
 
     def join(
         self, node: int, voters: Callable[[], Collection[int]], ask_members: Callable[[], Awaitable[None]]
@@ -179,15 +176,13 @@ class _AgreedClock:
 
     def __init__(self, cluster: ClusterClock) -> None:
         self.cluster = cluster
+        self.monotonic_ns = cluster.monotonic_ns  # each request reads it several times
 
     def time_ns(self) -> int:
         chosen = _CHOSEN.get()
         if chosen is not None and chosen.is_in_force:
             return self.cluster.time_ns()
         return self.cluster.time_ns() + self.cluster.correction_ns()
-
-    def monotonic_ns(self) -> int:
-        return self.cluster.monotonic_ns()
 
 
 def _cluster_clock(clock: Clock) -> ClusterClock | None:

@@ -42,7 +42,12 @@ class CredentialDigests:
 
     def __init__(self, storage: EngineStorage, entropy: Entropy) -> None:
         self._key = StoredRandomKey(storage, entropy, "key")
+        self._keyed: hmac.HMAC | None = None  # copying it costs less than a new HMAC
 
     async def of(self, shown: str) -> str:
         """Returns the digest of a credential in hexadecimal."""
-        return hmac.digest(await self._key.get(), shown.encode(), "sha256").hex()
+        if self._keyed is None:
+            self._keyed = hmac.new(await self._key.get(), digestmod="sha256")
+        digest = self._keyed.copy()
+        digest.update(shown.encode())
+        return digest.hexdigest()
