@@ -6,6 +6,7 @@ from aspenfs import errors
 from aspenfs.access.core.joint_requests import joint_requests
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import CallerCredentials
+from aspenfs.access.service.revocation import call_and_collect
 from tests.support.secrets.people import STRANGER, Place, rule
 from tests.support.trio_loop import in_trio
 
@@ -57,3 +58,22 @@ async def test_a_grant_does_not_reveal_a_folder_that_its_giver_may_not_list():
     with pytest.raises(errors.InvalidArgument, match="is a folder"):
         await at("update", "identity/grants", grant)
     await at("update", "identity/grants", grant, token=await at.token(GRANTING))
+
+
+@pytest.mark.parametrize(
+    ("method", "name", "refusal"),
+    [
+        ("revoke", "ann", "allows you to disable"),
+        ("sign-out", "ann", "allows you to disable"),
+        ("remove", "ann", "allows delete on identity/entity"),
+        ("invite", "kim", "allows update on auth/userpass/users/kim/password"),
+    ],
+)
+@in_trio
+async def test_the_right_to_revoke_tokens_neither_ends_nor_adds_a_person(method, name, refusal):
+    at = await Place().start()
+    await at.entity("ann")
+    policy = rule("auth/token/revoke-accessor", "update", "sudo") + rule("identity/lookup/entity", "update")
+    caller = CallerCredentials(await at.token(policy))
+    with pytest.raises(errors.AccessDenied, match=refusal):
+        await call_and_collect(at.core, caller, f"identity.{method}", {"name": name})

@@ -9,6 +9,7 @@ from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.client_mounts.core.export import Export, ExportPath
 from aspenfs.features.client_mounts.service.registry import Registry
 from tests.support.secrets.cores import Secrets
+from tests.support.secrets.people import rule
 from tests.support.trio_loop import in_trio
 
 ROOT = CallerCredentials(uid=0, gid=0)
@@ -73,3 +74,15 @@ async def test_a_deletion_that_lacks_one_right_changes_nothing():
     with pytest.raises(errors.AccessDenied):
         await registry.delete("web", CallerCredentials(uid=7, gid=7))
     assert (await registry.check(token, "web", "")).client == "c"
+
+
+@in_trio
+async def test_an_export_needs_the_right_to_write_its_policy():
+    secrets = await Secrets().init()
+    registry = Registry(secrets.core)
+    token = await secrets.token(
+        rule("*", "create", "read", "update", "sudo") + rule("sys/policies/*", "deny")
+    )
+    with pytest.raises(errors.AccessDenied):
+        await registry.put(EXPORT, None, CallerCredentials(token))
+    assert await registry.find("web") is None

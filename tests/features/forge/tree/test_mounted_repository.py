@@ -1,12 +1,16 @@
 """A recent check of read access stands only for the same user, and only until a right changes."""
 
+import os
+
+import pytest
+
 from aspenfs import errors
 from aspenfs.access.core.identity import index
 from aspenfs.access.core.policies import denials
 from aspenfs.features.forge.core import rows
 from aspenfs.state_machine.types import delete, put
 from tests.features.forge.paths import Paths, user
-from tests.support.forge.teams import in_team
+from tests.support.forge.teams import ADMIN, ANN, in_team
 
 
 @in_team
@@ -41,3 +45,43 @@ async def test_only_settings_identities_and_denials_end_a_recent_admission(team,
         await store.txn([], [put(key, b"")])
         assert (recent.get("user") is None) == (key in ending)
         await store.txn([], [delete(key)])
+
+
+@in_team
+async def test_a_reader_edits_no_issue_and_a_former_reader_cannot_use_its_inode(team, tmp_path):
+    await team.tracker.open_issue(ANN, "title")
+    paths = Paths(team, tmp_path)
+    paths.caller = user(71001)
+    body = await paths.ino("r/issues/1-title/body.md")
+    with pytest.raises(errors.NotPermitted):
+        await paths.tree.open(body, os.O_WRONLY, paths.caller)
+    await team.forge.change("r", ADMIN, readers=[])
+    with pytest.raises(errors.AccessDenied):
+        await paths.tree.getattr_by(body, paths.caller)
+    with pytest.raises(errors.AccessDenied):
+        await paths.tree.open(body, os.O_RDONLY, paths.caller)
+
+
+@pytest.mark.parametrize(
+    ("refused", "call"),
+    [
+        ("create new/", ("mkdir", "new")),
+        ("create empty/", ("rmdir", "empty")),
+        ("create new/", ("rename", "empty", "new")),
+        ("delete r", ("rename", "r.git", "new.git")),
+        ("create new", ("rename", "r.git", "new.git")),
+    ],
+)
+@in_team
+async def test_each_name_that_a_call_takes_or_gives_up_needs_its_right(team, tmp_path, refused, call):
+    async def permit(caller, operation, path):
+        if f"{operation.value} {path}" == refusal:
+            raise errors.AccessDenied(refusal)
+
+    refusal = ""
+    paths = Paths(team, tmp_path, permit)
+    await paths.mkdir("empty")
+    refusal = refused
+    method, *arguments = call
+    with pytest.raises(errors.AccessDenied):
+        await getattr(paths, method)(*arguments)

@@ -1,7 +1,7 @@
 """topics/ without a kernel: its limits, and open files whose topic changes."""
 
 import os
-from unittest.mock import Mock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -10,7 +10,8 @@ from aspenfs.access.core.decision import unrestricted
 from aspenfs.access.core.policies.policy import Acl, AclPolicy
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import INLINE_BYTES_MAX, TopicMessage
-from aspenfs.features.topics.tree.tree import TopicsTree
+from aspenfs.features.topics.tree.tree import TopicPathKind, TopicsTree
+from aspenfs.host.local_user import LocalUser, MountView
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Usage
 from tests.support.topics.lone_node import Node, alone
@@ -98,3 +99,31 @@ async def test_a_stream_refuses_a_seek_to_what_it_has_dropped(node: Node, topics
 async def test_a_mount_of_topics_alone_shows_the_space_of_the_disk(node: Node, topics: Topics) -> None:
     usage = Usage(4096, 100, 50, 0, 0)
     assert await TopicsTree(topics, Mock(clock=node.clock, usage=lambda: usage)).statfs() == usage
+
+
+@alone
+async def test_a_user_outside_the_publishers_has_no_way_to_publish(node: Node, topics: Topics) -> None:
+    resources = Mock(clock=node.clock, uid=0, gid=0, mount=Mount(), users=MountView())
+    at = Mounted(TopicsTree(topics, resources))
+    user = User(7, 7)
+    await topics.create("t")
+    await at.create(b"t/tmp/a", b"draft")
+    with pytest.raises(errors.AccessDenied):
+        await at.tree.open((await at.stat(b"t/publish")).ino, os.O_WRONLY, user)
+    with pytest.raises(errors.AccessDenied):
+        await at.create(b"t/tmp/b", user=user)
+    with pytest.raises(errors.AccessDenied):
+        await at.tree.rename(*await at.place(b"t/tmp/a"), *await at.place(b"t/new/a"), 0, user)
+    with pytest.raises(errors.AccessDenied, match="publish"):
+        at.tree.require_open(LocalUser.of(7, 7), "t", TopicPathKind.PUBLISH)
+
+
+@alone
+async def test_messages_and_uploads_are_refused_inside_the_headroom(node: Node, topics: Topics) -> None:
+    await topics.create("t")
+    headroom = Mock(admit=AsyncMock(side_effect=errors.NoSpace("headroom")), has_room=lambda: False)
+    with patch.object(topics._chunks, "headroom", headroom):
+        with pytest.raises(errors.NoSpace):
+            await topics.publish("t", [TopicMessage(b"m")])
+        with pytest.raises(errors.NoSpace):
+            await topics.upload("t", b"m")
