@@ -21,7 +21,7 @@ from aspenfs.features.secrets.core.kv.versions import SecretVersion
 from aspenfs.features.secrets.web import revealing
 from aspenfs.features.secrets.web.field_rows import FieldRow, changes_in, sent_rows, stored_rows
 from aspenfs.features.secrets.web.pasted_env import read_pasted, warnings_query
-from aspenfs.features.secrets.web.places import SecretPlace, mark_of, require_recent
+from aspenfs.features.secrets.web.places import SecretPlace, mark_of, require_recent, version_id
 from aspenfs.features.secrets.web.revealing import fields_of
 from aspenfs.features.site.api import Visit, WebPage, number, redirect
 from aspenfs.host import exact_json
@@ -59,6 +59,8 @@ class EditorPage:
                 "you may not change this secret: ask an administrator to share it for writing"
             )
         self._seen = mark_of(self._found)
+        if self._is_paste and self._found and not self._found.version.destroyed:
+            self._seen = version_id(self._found)  # also a deleted one, whose fields the form promises to keep
         self._rows = self._stored_rows(await revealing.revealed(self._visit, place, self._found))
         return self._page()
 
@@ -136,16 +138,8 @@ class EditorPage:
         is_known = mark_of(former) == self._seen and await place.may_read_version(version)
         return fields_of(former) if is_known else {}
 
-    @property
-    def _drops_deleted_fields(self) -> bool:
-        """Whether the form has promised to keep deleted fields, which only an undelete may bring back."""
-        found = self._found
-        can_be_undeleted = found is not None and not found.version.destroyed
-        has_promised = bool(self._seen) or (self._is_paste and can_be_undeleted)
-        return has_promised and not mark_of(found)
-
     async def _merged(self, changes: FieldChanges, shown: JSON, newest: JSON) -> JSON:
-        if self._drops_deleted_fields:
+        if self._seen and not mark_of(self._found):  # only an undelete may bring its fields back
             self._visit.require_confirmed(
                 "this secret is deleted, so saving would drop its other fields: undelete it and save again, "
                 "or tick the box to do without them",

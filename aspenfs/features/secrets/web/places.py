@@ -251,16 +251,21 @@ class KeyPlace:
         return self.may_read(name, last)
 
 
+def version_id(found: SecretVersion) -> str:
+    """Returns what tells a version from all others. A number alone can be used again."""
+    return f"{found.number}.{found.version.created_ns}"
+
+
 def mark_of(found: SecretVersion | None) -> str:
-    """Returns what a form notes of the version that it has shown. A number alone can be used again."""
-    return f"{found.number}.{found.version.created_ns}" if found and found.value else ""
+    """Returns the id of a version that can be read, and otherwise an empty text."""
+    return version_id(found) if found and found.value else ""
 
 
 def state_of(found: SecretVersion | None) -> str:
     """Returns what a button declares of the version that its page shows, which may be a deleted one."""
     if found is None:
         return ""
-    return f"{found.number}.{found.version.created_ns} {'readable' if found.value else 'deleted'}"
+    return f"{version_id(found)} {'readable' if found.value else 'deleted'}"
 
 
 def require_recent(visit: Visit) -> None:

@@ -197,7 +197,7 @@ async def _save_rule(repository_visit: RepositoryVisit, requester: Requester) ->
         is_new_pattern = all(rule.refs != stored.refs for stored in settings.rules)
         if is_new_pattern and not (await describe_matches(repository_visit.repository, rule))["count"]:
             unmatched_patterns.append(rule.refs)
-    added_names = {*table["who"], *table["reviewers"]} - {*former.who, *former.reviewers}
+    added_names = set(table["who"]) - set(former.who)  # an unknown reviewer is refused at every entrance
     _confirm_unmatched(repository_visit, added_names, unmatched_patterns)
     await _store_policy(requester, settings, wanted)
 
