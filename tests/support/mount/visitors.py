@@ -11,6 +11,7 @@ import requests
 
 from aspenfs.features.forge.web.pages import writing
 from aspenfs.features.secrets.web import copying
+from aspenfs.features.site.web import invitation
 from aspenfs.features.site.web.copy_button import COPY_SCRIPT
 
 # The secret's editor sends this with a refused save, so that Back leads to no error page.
@@ -22,6 +23,8 @@ def _without_own_script(response: requests.Response) -> str:
     scripts = [copying.SCRIPT] if 'id="fields"' in response.text else [COPY_SCRIPT, writing.SCRIPT]
     if response.request.method == "POST" and not response.ok:
         scripts.append(_FORGET_POST)
+    if "/invitation" in response.url:
+        scripts.append(invitation._SCRIPT)
     directives = response.headers.get("content-security-policy", "").split("; ")
     for script in scripts:
         digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()

@@ -1,0 +1,228 @@
+"""Each form of the site acts once, and on the state that its page has shown. `form_table.py` lists them."""
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+from fnmatch import fnmatchcase
+
+import pytest
+
+from tests.mount.site.buttons import button_on, buttons_in_templates, buttons_on
+from tests.mount.site.form_table import CONFLICTS, IS_REFUSED, ONLY_SHOWS, ROWS, Scene
+from tests.mount.site.team import Person
+
+SMALL_LOG = True
+# Jinja fills in both the value and the label of a button here, so only a page shows which buttons there are.
+GENERIC_BUTTONS = "account code conversation diff item_parts person revocation thread_parts"
+
+
+@pytest.fixture(scope="module")
+def scene(shared_team, provider):
+    callback = f"{shared_team.url}/sign-in/oidc/oidc"
+    role = shared_team.read("auth/oidc/role/staff")
+    shared_team.write(
+        "auth/oidc/role/staff", allowed_redirect_uris=[*role["allowed_redirect_uris"], callback]
+    )
+    return Scene(shared_team, provider)
+
+
+class Trial:
+    """Sends the form of one row. It adds the buttons of each page that it gets to `seen`."""
+
+    def __init__(self, row, scene, seen):
+        self._row = row
+        self._scene = scene
+        self._seen = seen
+        self._case = row.set_up(scene)
+
+    def run(self):
+        outcome = self._row.outcome
+        page = self._open()
+        self._case.change()
+        if outcome in (CONFLICTS, IS_REFUSED):
+            refused = self._send_stale(page)
+            if outcome is IS_REFUSED:
+                self._case = self._row.set_up(self._scene)
+            offers_form_again = outcome is CONFLICTS and self._button(refused)
+            page = refused if offers_form_again else self._open()
+        self._send_repeatedly(page)
+
+    def _open(self):
+        visitor = self._case.visitor
+        page = self._noted(visitor.request("GET", self._case.address))
+        for key, typed in self._case.before:
+            page = self._noted(button_on(page, key).press(visitor, typed))
+        assert self._button(page), f"the button is missing: {page.text()}"
+        return page
+
+    def _noted(self, page):
+        self._seen += buttons_on(page)
+        return page
+
+    def _button(self, page):
+        return button_on(page, self._row.key, self._case.having)
+
+    def _typed(self, page):
+        return self._case.typed(page) if callable(self._case.typed) else self._case.typed
+
+    def _look(self):
+        """Returns the page that shows the effect, without what differs each time, and the count on it."""
+        case = self._case
+        page = case.look() if case.look else case.visitor.request("GET", case.address)
+        main = page.response.text.partition("<main")[2]
+        state = re.sub(r'<time.*?</time>|name="page_id" value="\w+"', "", main)
+        return state, len(page.all(case.counted)) if case.counted else None
+
+    def _send_stale(self, page):
+        before = self._look()
+        typed = self._typed(page)
+        refused = self._noted(self._button(page).press(self._case.visitor, typed))
+        statuses = (409,) if self._row.outcome is CONFLICTS else (400, 401, 403, 409)
+        assert refused.status in statuses, f"a stale form has status {refused.status}: {refused.text()}"
+        assert refused.text("*[@role='alert']")
+        assert self._look() == before, "a stale form has changed something"
+        for name, text in typed.items():
+            is_credential = "password" in name or name == "token"
+            if is_credential and not text.isdigit():  # six digits can be anywhere on a page
+                assert text not in refused.response.text, f"{name} is shown again"
+            elif not is_credential and name != "confirmation":
+                assert text in refused.response.text, f"{name} is lost"
+        return refused
+
+    def _send_repeatedly(self, page):
+        """Sends the form twice at once, as by a double click, and then again, as by a reload."""
+        button = self._button(page)
+        typed = self._typed(page)
+        state_before, count_before = self._look()
+        with ThreadPoolExecutor(2) as pool:
+            answers = list(pool.map(button.press, [self._case.visitor] * 2, [typed] * 2))
+        state, count = self._look()
+        answers.append(button.press(self._case.visitor, typed))
+        for answer in map(self._noted, answers):
+            assert answer.status == 200, f"status {answer.status}: {answer.text()}"
+        assert self._look() == (state, count), "a reload has changed something"
+        if self._row.outcome is ONLY_SHOWS:
+            assert state == state_before, "it has changed something"
+            assert not any("Already done" in answer.texts("h1") for answer in answers)
+            return
+        assert state != state_before, "it has no effect"
+        assert count is None or count == count_before + 1, f"it has added {count - count_before}"
+        direct_answers = [[*answer.response.history, answer.response] for answer in answers]
+        outcomes = {outcome_of(responses) for responses in direct_answers}
+        assert len(outcomes) == 1, "the answers differ"
+
+
+def outcome_of(responses):
+    """Returns where the answer to a POST leads or what it shows, and the session that it begins."""
+    response = next(one for one in responses if one.status_code != 307)
+    return response.headers.get("location"), response.text, response.cookies.get("aspen")
+
+
+def test_each_form_is_sent_twice_and_after_its_subject_has_changed(team, scene):
+    seen = []
+    faults = []
+    for row in ROWS:
+        team.mount.extend()
+        try:
+            Trial(row, scene, seen).run()
+        except AssertionError as error:
+            faults.append(f"{row.key} ({row.outcome.value}): {str(error)[:400]}")
+    unlisted = {button.key for button in seen} - {row.key for row in ROWS}
+    faults += [f"{key}: this button has no row in form_table.py" for key in sorted(unlisted)]
+    for template, value, label in buttons_in_templates():
+        is_seen = any(fnmatchcase(one.value, value) and fnmatchcase(one.label, label) for one in seen)
+        is_generic = not (value + label).strip("* ")
+        if not is_seen or (is_generic and template.removesuffix(".html") not in GENERIC_BUTTONS.split()):
+            faults.append(f"{template}: no row in form_table.py leads to the button {value!r}, {label!r}")
+    assert not faults, "\n".join(faults)
+
+
+def test_a_field_that_was_left_alone_keeps_somebody_elses_change(team, scene):
+    admin = scene.admin
+    rules = [{"refs": f"refs/heads/{name}", "approvals": 1} for name in ("first", "second")]
+    base = scene.repository(rules=rules)
+    name = base.split("/")[2]
+    settings = admin.get(f"{base}/settings")
+    second = {"refs": "refs/heads/second", "approvals": 2, "fast_forward": True}
+    team.call("forge.set", name=name, branch="trunk", writers=["bob"], rules=[second])
+    button_on(settings, "settings: general").press(admin, {"description": "Mine"})
+    button_on(settings, "settings: access").press(admin, {"reporters": "bob"})
+    button_on(settings, "settings: rule", "second").press(admin, {"checks": "lint"})
+    refused = button_on(settings, "settings: rule", "first").press(admin, {"checks": "typed"})
+    assert (refused.status, button_on(refused, "settings: rule", "first").fields["checks"]) == (409, "typed")
+    stored = team.call("forge.show", name=name)
+    wanted = {"branch": "trunk", "description": "Mine", "writers": ["bob"], "reporters": ["bob"]}
+    assert {field: stored[field] for field in wanted} == wanted
+    [rule] = stored["rules"]
+    assert rule.items() >= {**second, "checks": ["lint"]}.items()
+
+    issue = admin.get(scene.issue())
+    scene.by_bob(issue.response.url, action="edit", title="Their title")
+    scene.by_bob(issue.response.url, action="labels", labels="theirs")
+    admin.submit(issue, "labels", labels="mine")
+    page = admin.submit(issue, "edit", body="My text")
+    assert (page.text("h1/bdi"), page.text("#description//p")) == ("Their title", "My text")
+    assert page.texts("#labels/a") == ["mine", "theirs"]
+
+
+@pytest.mark.parametrize("tab", ["edit", "paste"])
+def test_a_save_drops_the_fields_of_a_deleted_secret_only_on_request(team, scene, tab):
+    admin = scene.admin
+    key = f"secrets {tab}: save"
+    typed = {"text.0": "mine"} if tab == "edit" else {"text": "password=mine"}
+    for is_undeleted, wanted in ((True, {"password": "mine", "user": "app"}), (False, {"password": "mine"})):
+        address, _ = scene.secret()
+        page = admin.get(f"{address}?tab={tab}")
+        scene.by_bob(address, action="delete")
+        page = page if tab == "edit" else admin.get(f"{address}?tab={tab}")
+        for _ in range(2):
+            page = button_on(page, key).press(admin, typed)
+            assert "would drop its other fields" in page.text("*[@role='alert']")
+        if is_undeleted:
+            scene.by_bob(address, action="undelete")
+        button_on(page, key).press(admin, {} if is_undeleted else ticked(page))
+        assert team.read(address.replace("/secrets/secret", "secret/data"))["data"] == wanted
+
+
+def ticked(page):
+    [box] = page.all("input[@name='confirmed']")
+    assert "checked" not in box.attrib
+    return {"confirmed": box.get("value")}
+
+
+def test_a_name_that_matches_nothing_needs_a_confirmation_that_holds_for_no_other(team, scene):
+    settings = f"{scene.repository(rules=[{'refs': 'refs/heads/main', 'approvals': 1}])}/settings"
+    for visitor, address, key, field, typo, more in (
+        (scene.admin, scene.page_of(scene.entity()), "person: join", "group", "opps", {}),
+        (scene.admin, settings, "settings: access", "writers", "@develpers", {}),
+        (scene.admin, settings, "settings: access", "readers", "Bob", {}),
+        (scene.admin, settings, "settings: rule", "who", "bobb", {}),
+        (scene.admin, settings, "settings: rule", "refs", "mian", {}),
+        (scene.member, "/account", "account: create-token", "repositories", "taem/*", {"name": "typo"}),
+    ):
+        refused = button_on(visitor.get(address), key).press(visitor, {field: typo, **more})
+        assert (refused.status, typo in refused.text("*[@role='alert']")) == (400, True), key
+        assert typo not in visitor.get(address).response.text
+        again = button_on(refused, key)
+        assert again.press(visitor, {field: typo.replace(typo[1], "x"), **ticked(refused)}).status == 400
+        assert again.press(visitor, ticked(refused)).status == 200
+        assert typo in visitor.get(address).response.text
+
+
+def test_an_answer_is_only_for_its_session_and_a_reload_after_a_restart_does_nothing(team, scene):
+    name, _ = scene.invited()
+    inviter = team.person({"*": "create read update delete list sudo"})
+    button = button_on(inviter.get(scene.page_of(name)), "person: invite-again")
+    link = button.press(inviter).text("#link")
+    assert "/invitation#" in link
+    assert button.press(scene.admin).status == 409
+    same_session = Person(team.url, "", inviter.token)
+    assert button.press(same_session).text("#link") == link
+    team.write("auth/token/revoke", token=inviter.token)
+    assert button.press(same_session).status == 401
+
+    address = scene.issue()
+    button = button_on(scene.admin.get(address), "item: comment")
+    button.press(scene.admin, {"body": "Once"})
+    team.mount.restart()
+    assert button.press(scene.admin, {"body": "Once"}).text("h1") == "Already done"
+    assert scene.admin.get(address).texts("article//p").count("Once") == 1
