@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from aspenfs.access.core.audit.sentences import sentence
 from aspenfs.control.command import holds
 from aspenfs.features.changes.core.acts import is_relevant
 from aspenfs.features.forge.service import self_service
@@ -63,6 +64,13 @@ def test_the_list_of_changes_has_each_audited_method_and_no_push(methods):
     audited = {name for name, method in methods.items() if method.audited}
     others = {"git.push", "git.merge", "pijul.push", "lfs.write", "audit.search"}
     assert {act for act in audited | others if is_relevant({"act": act})} == audited
+
+
+def test_each_audited_method_has_a_sentence(methods):
+    """Add a new one to `access/core/audit/phrases.py`."""
+    record = {"operation": "update", "path": "cluster", "result": "ok"}
+    audited = [name for name, method in methods.items() if method.audited]
+    assert [act for act in audited if not sentence({**record, "act": act}, str)] == []
 
 
 def test_a_method_has_the_same_properties_for_root_and_for_other_users(methods):

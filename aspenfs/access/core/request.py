@@ -180,8 +180,9 @@ class SecretsResponse:
 
     `data` is None if there is no content (204). `body` is sent verbatim instead of JSON. `auth` describes the
     token that a login created. `errors` makes it an error with its own `status`. `wrap_info` describes the
-    wrapping token that replaces the real response. `version` is that of the secret read or written, and
-    `accessor` that of the token created, revoked or unwrapped, both for the audit trail.
+    wrapping token that replaces the real response. `version` is that of the secret read or written,
+    `accessor` that of the token created, revoked or unwrapped, and `alias_owner` the id of the entity or
+    group whose alias was written or deleted, all for the audit trail.
     """
 
     data: JSON | None = None
@@ -196,6 +197,7 @@ class SecretsResponse:
     version: int = 0
     accessor: str = field(default="", compare=False)
     mount_type: str = field(default="", compare=False)  # set by `Core`
+    alias_owner: str = field(default="", compare=False)
 
 
 DONE: Final = SecretsResponse()

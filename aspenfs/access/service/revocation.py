@@ -258,6 +258,8 @@ async def _revoke(
     act = Act(ADMIN, "identity.preview" if is_preview else "identity.revoke", {"name": holder.name})
     if spares_machines:
         act = act._replace(params={**act.params, "spare_machines": True})
+    if suspends:
+        act = act._replace(params={**act.params, "offboard": True})
     with recorded(acting_subject(core, by, authorizer), "cluster", act):
         _check_may_disable(authorizer, holder)
         # The caller is the holder, or uses a token that descends from one of the holder's.

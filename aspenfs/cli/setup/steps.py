@@ -384,7 +384,7 @@ class HostSetup:
             if time.monotonic() > end_s:
                 raise Failure(f"cannot {act} this member: {cause}", advice="repeat this command")
             try:
-                self._call("member.change", act=act, member=str(self._node))
+                self._call("member.change", act=act, member=str(self._node), for_setup=True)
             except errors.AspenError as error:  # it is catching up, or has yet to see its new role
                 cause = str(error)
                 time.sleep(_LOOK_S)

@@ -86,7 +86,7 @@ def test_another_member_shows_what_a_person_has_done_with_git_by_every_way(site)
     }
     site.admin.write("identity/entity", name="bob")
     site.cluster[3].catch_up()
-    assert searched(site, "bob") == []
+    assert {one["uid"] for one in searched(site, "bob")} == {0}, "root has added him, and he has done nothing"
     assert "bob also denotes the entity robert" in Aspen(site.node.state)("audit search bob")
 
 
@@ -267,7 +267,7 @@ def test_a_search_knows_every_spelling_and_fails_for_what_nothing_knows(site):
     aspen, admin = Aspen(site.cluster[3].state), site.admin
     admin.write("secret/data/found/it", data={"value": "v"})
     admin.write("auth/userpass/users/carl", password="right", token_policies="work")
-    assert "no records" in aspen("audit search carl")
+    assert "wrote the user carl (token_policies=work)" in aspen("audit search carl")
     for name in ("carl", "my-password"):
         with pytest.raises(errors.InvalidArgument):
             log_in(site, name, "wrong")
@@ -392,7 +392,7 @@ def test_a_search_finds_the_failed_logins_of_somebody_who_has_never_logged_in(si
     site.admin.write("auth/userpass/users/gus", password="right")
     with pytest.raises(errors.InvalidArgument):
         log_in(site, "GUS", "wrong")
-    assert [one["reason"] for one in searched(site, "gus")] == ["wrong password"]
+    assert [one.get("reason") for one in searched(site, "gus")] == [None, "wrong password"]  # root wrote him
 
 
 def test_people_without_an_identity_can_be_disabled_and_no_guess_gives_a_right(site):

@@ -61,7 +61,7 @@ def test_a_common_act_is_one_plain_line(node):
         "identity disable lee": "disabled lee",
         "identity revoke lee": "revoked the credentials of lee",
         "forge create shop --writer kim": "created the repository shop (writers=[kim])",
-        "mute two_voters --reason known": "mute.set cluster name=two_voters reason=...",
+        "mute two_voters --reason known": "muted the warning two_voters",
     }
     script = "\n".join(f"aspen {command}" for command in acts)
     assert listed_after(node, script) == [f"root on n1 {text}" for text in acts.values()]
@@ -79,7 +79,7 @@ def test_a_dry_run_is_no_act_but_the_revocation_of_a_token_is(node):
     assert listed_after(node, script) == []
     accessor = json.loads(node.aspen("secrets", "write", "auth/token/create", "ttl=1h", "--json"))["accessor"]
     script = f"aspen secrets write auth/token/revoke-accessor accessor={accessor}"
-    assert listed_after(node, script) == [f"root on n1 update auth/token/revoke-accessor accessor={accessor}"]
+    assert listed_after(node, script) == [f"root on n1 revoked a token (accessor={accessor})"]
 
 
 def test_the_use_of_a_link_is_listed(node):

@@ -190,5 +190,5 @@ def test_the_audit_has_one_row_in_words_for_an_act_and_keeps_each_raw_record(tea
         record["path"] for record in records("added the account wanda")
     }
     assert records("wrote secret/worded")[0]["path"] == "secret/data/worded"
-    assert {"signed in by userpass", "read secret/data/worded AccessDenied"} < rows.keys()
+    assert {"signed in by userpass", "tried to read secret/worded AccessDenied"} < rows.keys()
     assert not [words for words in rows if "begun" in words or words == "wrote the user wanda"]

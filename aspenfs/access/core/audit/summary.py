@@ -20,11 +20,16 @@ class RecordSummary(NamedTuple):
 
 
 def summary(
-    record: Mapping[str, Any], known_as: Mapping[str, str], account: str = "", login: str = ""
+    record: Mapping[str, Any],
+    known_as: Mapping[str, str],
+    account: str = "",
+    login: str = "",
+    words: str = "",
 ) -> RecordSummary:
     """Returns the texts for a record that a search has found. They are not escaped.
 
-    `account` and `login` are the names of the record's uid and login uid, if those are known.
+    `account` and `login` are the names of the record's uid and login uid, if those are known. `words`
+    take the place of its details.
     """
     names = (record.get(field) for field in ("entity", "holder", "client", "token"))
     unnamed = "anonymous" if record["uid"] is None else f"uid {record['uid']}"
@@ -33,6 +38,8 @@ def summary(
     if record.get("login_uid", record["uid"]) != record["uid"]:  # as behind sudo
         who += f" (login {login})" if login else f" (login uid {record['login_uid']})"
     details = details_text(record["details"]) if "details" in record else record.get("reason", "")
+    if words:
+        details = ": ".join(filter(None, [words, record.get("reason")]))
     if "count" in record:
         details = f"{record['count']:,} times since {record['first_time'][:19]}Z {details}".rstrip()
     return RecordSummary(

@@ -11,6 +11,7 @@ from typing import cast
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.audit.details import HIDDEN, details_of
+from aspenfs.access.core.audit.names import CODE_NEEDED, LACKS_FACTOR
 from aspenfs.access.core.audit.records import AuditScope
 from aspenfs.access.core.executor import no_sleep
 from aspenfs.access.core.identity import provider_emails
@@ -145,13 +146,11 @@ class Logins:
             )
         if factors.has(login.alias):
             if not code:
-                entry.add(result="CodeNeeded", reason="the password is right, and needs a code")
+                entry.add(result=CODE_NEEDED, reason="the password is right, and needs a code")
                 return (await factors.challenge(login)).response()
             login = await self._use_code(entry, users, login, code)
         elif login.needs_code and request.path != "second-factor/enroll":
-            raise LoginRefusal(
-                "the user lacks the required second factor", login, challenge.NOT_ENROLLED
-            ).because(Reason.NOT_ENROLLED)
+            raise LoginRefusal(LACKS_FACTOR, login, challenge.NOT_ENROLLED).because(Reason.NOT_ENROLLED)
         if request.path == "second-factor/enroll":
             return (await factors.challenge(login, self._issuer)).response()
         if request.path == "second-factor/remove":

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from aspenfs.access.core.audit.chain import read_link
 from aspenfs.access.core.audit.details import granted_paths
 from aspenfs.access.core.audit.repeats import JoinedReads, Record, first_time
+from aspenfs.access.core.audit.targets import Target
 from aspenfs.access.core.identity.labels import ANONYMOUS
 from aspenfs.access.service.audit import condensed
 from aspenfs.access.service.audit.condensed import CONDENSED, DAMAGE, WAITING, numbered
@@ -36,7 +37,7 @@ class AuditQuery(NamedTuple):
 
     `ids` are those of the entity that has the name now, and `account` is its local user. The times are
     written as in records. `holders` are its other names and its tokens' accessors, in lower case. `gid`
-    adds the processes of that primary group.
+    adds the processes of that primary group. `target` adds what anybody has done to that person or group.
 
     `paths` and `acts` serve the search for a path, which asks what anybody did there, and so has no name.
     It selects each record that is about one of `paths`, grants access to one, or has one of `acts`.
@@ -52,6 +53,7 @@ class AuditQuery(NamedTuple):
     paths: Sequence[str] = ()
     acts: Sequence[str] = ()
     gid: int | None = None
+    target: Target = Target()
 
     def selects(self, record: Mapping[str, Any], uid: int | None) -> bool:
         """Whether a record is wanted. `uid` is that of `account` on the host that wrote it."""
@@ -61,7 +63,7 @@ class AuditQuery(NamedTuple):
         if self.paths or self.acts:
             paths = record["path"], *granted_paths(record)
             return record.get("act") in self.acts or any(path in self.paths for path in paths)
-        return self._is_of_holder(record, uid)
+        return self._is_of_holder(record, uid) or self.target.is_changed_by(record)
 
     def _is_of_holder(self, record: Mapping[str, Any], uid: int | None) -> bool:
         """Whether a record concerns the searched holder. An entity's id counts before its name."""
@@ -254,7 +256,7 @@ class _Page:
     def _candidates(self, whole: bytes) -> list[bytes]:
         """Returns the lines that have a word of the query. That is far quicker than parsing each."""
         query = self._query
-        wanted = (*query.paths, *query.acts) or (query.name, *query.ids, *query.holders)
+        wanted = (*query.paths, *query.acts) or (query.name, *query.ids, *query.holders, *query.target.words)
         words = [json.dumps(word)[1:-1].lower().encode() for word in wanted]
         if b"" in words:
             return whole.split(b"\n")

@@ -80,7 +80,7 @@ async def _show(requester: Requester, given: JSON) -> Mapping[str, Any]:
 
 async def _set(requester: Requester, given: JSON) -> Mapping[str, Any]:
     name = _name(given)
-    repository = requester.find(_name(given))
+    repository = requester.find_to_change(_name(given))
     await _permit(requester, SecretsOperation.UPDATE, name)
     settings = {field: given[field] for field in given if field != "name"}
     _check_stays_admin(requester, repository, {field: given[field] for field in ROLES if field in given})
@@ -95,7 +95,7 @@ async def add_to_role(requester: Requester, name: str, role: str, person: str) -
     Raises Stale if the policy changes meanwhile, so that nobody who was just removed gets a role back.
     """
     await _permit(requester, SecretsOperation.UPDATE, name)
-    settings = requester.find(name).settings
+    settings = requester.find_to_change(name).settings
     wanted = {role: list(dict.fromkeys([*getattr(settings, role), person]))}
     text = policy_file.render(change_settings(settings, wanted))
     subject = by_process(requester.who.subject, requester.credentials.pid)
@@ -105,7 +105,7 @@ async def add_to_role(requester: Requester, name: str, role: str, person: str) -
 
 async def _policy(requester: Requester, given: JSON) -> Mapping[str, Any]:
     name = _name(given)
-    repository = requester.find(_name(given))
+    repository = requester.find_to_change(name) if "text" in given else requester.find(name)
     shares = {}
     if "text" in given:
         await _permit(requester, SecretsOperation.UPDATE, name)
@@ -121,7 +121,7 @@ async def _rename(requester: Requester, given: JSON) -> Mapping[str, Any]:
     name = _name(given)
     new_name = _name(given, "new_name")
     forge = requester.service.forge
-    repository = requester.find(name)
+    repository = requester.find_to_change(name)
     await _permit(requester, SecretsOperation.DELETE, name)
     await _permit(requester, SecretsOperation.CREATE, new_name)
     await forge.rename(name, new_name, requester.who)
@@ -132,7 +132,7 @@ async def _rename(requester: Requester, given: JSON) -> Mapping[str, Any]:
 async def _delete(requester: Requester, given: JSON) -> None:
     name = _name(given)
     forge = requester.service.forge
-    requester.find(name)  # raises NotFound unless the caller may read it
+    requester.find_to_change(name)  # raises NotFound unless the caller may read it
     await _permit(requester, SecretsOperation.DELETE, name)
     await forge.delete(name, requester.who)
     await forge.store.committed(forge.store.revision)

@@ -53,10 +53,15 @@ class Requester:
 
     def find(self, name: str) -> Repository:
         """Returns the repository with this name. Raises NotFound also if it is not readable."""
+        repository = self.find_to_change(name)
+        record_read(repository.settings.name, self.who)
+        return repository
+
+    def find_to_change(self, name: str) -> Repository:
+        """Is `find` for an act that has its own audit record, and must not appear as a clone too."""
         name = check_repository(check_line("name", name))
         with suppress(errors.NotFound):
             if self.may_read(repository := self.service.forge.find(name)):
-                record_read(name, self.who)
                 return repository
             record_read(name, self.who, errors.AccessDenied)
         raise errors.NotFound(f"there is no repository {name!r} that you may read")

@@ -252,8 +252,12 @@ async def _by_password(
 
     async def find(*, is_repeated: bool) -> Visitor:
         by_token = partial(identify, service, peer, is_repeated=is_repeated)
-        with suppress(errors.AccessDenied):  # the password may be a token whose creator chose its value
-            return await by_token(await users.kept_token(name, password) or password)
+        # The password may be a token whose creator chose its value.
+        token = await users.kept_token(name, password) or password
+        # Trying a password as a token would put a refusal into the audit trail.
+        if await service.secrets.opened().tokens.rows.find(token, spent=is_repeated):
+            with suppress(errors.AccessDenied):
+                return await by_token(token)
         return await by_token(await users.keep_token(name, password, login))
 
     await service.forge.store.barrier()  # to see a password that was changed on another node

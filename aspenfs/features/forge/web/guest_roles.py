@@ -23,7 +23,7 @@ class GuestRoles:
 
     async def check(self, repository: str) -> str:
         requester = await self._requester()
-        settings = requester.find(repository).settings
+        settings = requester.find_to_change(repository).settings
         settings.check_admin(requester.who, "share it")
         path = f"{scopes.PATH}/{settings.name}"
         if not (await self.service.secrets.authorizer(self.by)).may_sudo(SecretsOperation.UPDATE, path):

@@ -9,10 +9,10 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.access.core.audit.summary import looks_back, summary
 from aspenfs.access.core.identity.labels import people_labels
-from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import Authorizer
 from aspenfs.access.service.audit.paths import RECORDS_PATH
-from aspenfs.features.site.web.audit_rows import is_view, rows_of
+from aspenfs.features.site.web.audit_rows import AuditRow, is_view, rows_of
 from aspenfs.features.site.web.site import Site, SiteSection
 from aspenfs.features.site.web.visit import ROWS, Visit, WebPage, no_page
 
@@ -41,35 +41,49 @@ async def _answer(site: Site, visit: Visit) -> WebPage:
         wanted = {"name": visit.query.get("q", "").strip(), "since": _day(visit, "since"), "until": until}
         is_next = bool(visit.query.get("after"))
         result, items = await site.report(
-            visit, "audit.search", count=examined_max + 1, join=True, next_page=is_next, **wanted
+            visit,
+            "audit.search",
+            count=examined_max + 1,
+            join=True,
+            as_target=True,
+            next_page=is_next,
+            **wanted,
         )
     except (errors.NotFound, errors.InvalidArgument) as error:
         return WebPage("audit.html", {"result": None}).refused(error)
     records = [json.loads(text) for page in items for text in page]
     records.sort(key=lambda record: (record["time"], record["record"]), reverse=True)
-    wanted_records = records if has_views else [record for record in records if not is_view(record)]
-    after = max(_end_of_page(records, examined_max), _end_of_page(wanted_records, ROWS))
+    after = records[examined_max - 1]["time"] if len(records) > examined_max else ""
+    examined = [record for record in records if record["time"] >= after]
+    wanted_records = examined if has_views else [record for record in examined if not is_view(record)]
+    opened = site.opened()
+    acts = rows_of(wanted_records, opened.identities.index.name_of, list(opened.mounts.known))
+    after = max(after, _end_of_page(acts))
     shown = [record for record in wanted_records if record["time"] >= after]
     hidden_count = sum(record["time"] >= after for record in records) - len(shown)
     accounts = await site.account_names(shown)
     labels = people_labels(result)
-    opened = site.opened()
     rows = []
-    for row in rows_of(shown, site.act_wordings, opened.identities.index.name_of, list(opened.mounts.known)):
+    for row in (act for act in acts if act.records[0]["time"] >= after):
         last = row.records[0]
         columns = summary(last, labels, accounts.get((last["member"], last["uid"]), ""))._asdict()
         raw = [json.dumps(record, ensure_ascii=False) for record in row.records]
-        subject = row.secret or row.repository
+        worded = {"words": row.words, "subject": row.subject, "is_failure": row.is_failure}
         rows.append(
-            {**columns, "words": row.words, "subject": subject, "count": last.get("count"), "raw": raw}
+            {**columns, **worded, "reason": last.get("reason"), "count": last.get("count"), "raw": raw}
         )
     values = {"result": result, "rows": rows, "after": after, "hidden_count": hidden_count}
     return WebPage("audit.html", values | {"looks_back": looks_back(result)})
 
 
-def _end_of_page(records: Sequence[JSON], count: int) -> str:
-    """Returns the time of the last of `count` records, or "" if no older one follows."""
-    return str(records[count - 1]["time"]) if len(records) > count else ""
+def _end_of_page(rows: Sequence[AuditRow]) -> str:
+    """Returns the time of the page's oldest record, or "" if no row follows. No act spans two pages."""
+    oldest = "~"  # which sorts after each time
+    for count, row in enumerate(rows):
+        if count >= ROWS and row.records[0]["time"] < oldest:
+            return oldest
+        oldest = min(oldest, row.records[-1]["time"])
+    return ""
 
 
 def _day(visit: Visit, name: str) -> str:

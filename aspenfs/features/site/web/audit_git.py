@@ -2,9 +2,10 @@
 
 from typing import Final
 
+from aspenfs import errors
 from aspenfs.access.core.audit.names import OK
+from aspenfs.access.core.audit.sentences import Record
 from aspenfs.access.core.audit.summary import value_text
-from aspenfs.access.core.request import JSON
 
 _REFS_NAMED: Final = 3  # of one push; the raw record has the others
 _ID_CHARS: Final = 8
@@ -19,12 +20,24 @@ _ACTS: Final = {
 }
 
 
-def words_for(record: JSON) -> str:
+def is_challenge(record: Record) -> bool:
+    """Whether a client without credentials was asked for them. Git sends a password only after that."""
+    is_refused = record.get("act") in _ACTS and record["result"] == errors.AccessDenied.__name__
+    return (
+        is_refused
+        and record["uid"] is None
+        and not (record["token"] or record.get("holder") or record.get("entity"))
+    )
+
+
+def words_for(record: Record) -> str:
     """Returns the words before the repository, such as "pushed main to", or "" for another kind of record."""
     act = record.get("act", "")
     if act not in _ACTS:
         return ""
     done, attempt = _ACTS[act]
+    if is_challenge(record):
+        return f"was asked to sign in to {attempt}"
     if record["result"] != OK:
         return f"tried to {attempt}"
     # Details that are too long for a record are cut, so they need not have their usual form.

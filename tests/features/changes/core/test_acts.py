@@ -4,11 +4,11 @@ import pytest
 
 from aspenfs.features.changes.core.acts import acts_in
 
-KIM, EVE = "1" * 36, "2" * 36
+KIM, EVE = (f"{digit * 8}-{digit * 27}" for digit in "12")
 
 
 def record(path, act="", pid=1, **details):
-    return {"path": path, "operation": "update", "act": act, "pid": pid, "details": details}
+    return {"path": path, "operation": "update", "result": "ok", "act": act, "pid": pid, "details": details}
 
 
 def summaries(*records):
@@ -54,3 +54,25 @@ def test_a_name_cannot_pass_for_further_words():
     assert summaries(record("identity/group/edit", name="a and b", add_ids=KIM)) == [
         'added kim to "@a and b"'
     ]
+
+
+def test_an_offboarding_of_an_earlier_release_is_one_act_unless_another_was_disabled():
+    def offboarding(disabled):
+        return summaries(
+            record("auth/token/revoke-accessor", only_check=True),
+            record(f"identity/entity/id/{disabled}", disabled=True),
+            record("cluster", "identity.revoke", name="kim", spare_machines=True),
+        )
+
+    assert offboarding(KIM) == ["offboarded kim"]
+    assert offboarding(EVE) == ["revoked the credentials of kim, except those for machines", "disabled eve"]
+
+
+def test_the_first_invitation_hides_no_policy_but_the_built_in_one():
+    assert summaries(
+        record("sys/policies/acl/people", policy_rules=[["*", "sudo"]]),
+        record("identity/group/edit", name="people", policies="people"),
+        record("identity/entity/edit", name="kim"),
+        record("identity/group/edit", name="people", add_ids=[KIM]),
+        record("auth/userpass/users/kim"),
+    ) == ["added the account kim, and set up @people", "wrote the policy people (*: sudo)"]
