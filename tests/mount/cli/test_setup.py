@@ -73,6 +73,8 @@ def test_a_person_clones_from_the_second_host_and_a_repetition_replaces_no_key(h
     second = finish(b, "join", ticket := hosts.ticket("--setup"))
     assert finish(b, "join", ticket, "--if-missing") == {"changed": False}
     assert "learner" not in [row["role"] for row in b.call("member.list")["members"]]
+    listed = b.aspen("changes").decode()
+    assert ("finished the set-up of this member" in listed, "demoted" in listed) == (True, False), listed
     assert (b.state / "backup-recipients").read_text().split() == first["backup_recipients"]
     for host in hosts:
         host.sh("touch files/shared; setfacl -m u:4001:r files/shared")
