@@ -130,11 +130,11 @@ def other_details(details: Mapping[str, Any], name_of: NameOf) -> str:
     """Returns the text for the brackets, without the details that are hidden or were not given."""
     if isinstance(rules := details.get("policy_rules"), list):  # a policy's record has no other detail
         return shortened("; ".join(f"{words(path)}: {allows}" for path, allows in rules))
-    shown = {
-        field: _named(value, name_of)
-        for field, value in details.items()
-        if value != HIDDEN and (value or not _OPTIONAL.fullmatch(field))
-    }
+    shown = {}
+    for field, value in details.items():
+        was_not_given = not value and _OPTIONAL.fullmatch(field)
+        if value != HIDDEN and not was_not_given:
+            shown[field] = _named(value, name_of)
     return shortened(details_text(shown))
 
 

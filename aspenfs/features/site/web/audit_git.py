@@ -23,11 +23,8 @@ _ACTS: Final = {
 def is_challenge(record: Record) -> bool:
     """Whether a client without credentials was asked for them. Git sends a password only after that."""
     is_refused = record.get("act") in _ACTS and record["result"] == errors.AccessDenied.__name__
-    return (
-        is_refused
-        and record["uid"] is None
-        and not (record["token"] or record.get("holder") or record.get("entity"))
-    )
+    has_credential = any(record.get(field) for field in ("token", "holder", "entity"))
+    return is_refused and record["uid"] is None and not has_credential
 
 
 def words_for(record: Record) -> str:
