@@ -583,7 +583,7 @@ def test_without_scripts_a_review_keeps_its_texts_through_buttons_and_links_and_
     for button in ("Side by side", "Whole file", "Show all files"):
         browser.follow(button)
         assert texts() == ["Line 2", "Line 3", "Reply", "Whole"], button
-    for link in ("a[href='#F2R2']", "a.aside", "main .tabs a"):
+    for link in ("a[href='#F2R2']", ".file-links a", "main .tabs a"):
         browser.type(link, ENTER)
     assert wait_for(lambda: browser.count_tabs() == 3)
     assert texts() == ["Line 2", "Line 3", "Reply", "Whole"]

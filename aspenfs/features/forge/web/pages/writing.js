@@ -187,8 +187,8 @@ function restoreFolds() {
       sessionStorage.setItem(foldedKey, JSON.stringify([...paths]));
     });
     // A header that has stayed in view would otherwise vanish with the rest of its file.
-    file.firstElementChild.addEventListener("click", (event) => {
-      if (!event.target.closest("a, button") && file.getBoundingClientRect().top < 0) file.scrollIntoView();
+    file.firstElementChild.addEventListener("click", () => {
+      if (file.getBoundingClientRect().top < 0) file.scrollIntoView();
     });
   }
 }
