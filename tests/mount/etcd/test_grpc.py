@@ -2,6 +2,7 @@
 
 import json
 import os
+import resource
 import shutil
 import signal
 import socket
@@ -91,7 +92,8 @@ def test_floods_from_peers_that_never_read_leave_the_server_working(mount, port)
 
 def test_a_server_that_crashes_is_replaced(mount, port):
     put(port)
-    os.kill(pid := server_pid(mount), signal.SIGSEGV)
+    resource.prlimit(pid := server_pid(mount), resource.RLIMIT_CORE, (0, 0))
+    os.kill(pid, signal.SIGSEGV)
     assert wait_for(lambda: not alive(pid), DEADLINE_S)
     put(port)
     assert "Segmentation fault" in mount.new_log()
