@@ -72,8 +72,10 @@ class Conversation(NamedTuple):
 
     def _position_of(self, is_user: Callable[[str, int], bool]) -> int:
         """Returns the position at which the user has last taken part, or -1."""
-        own = [act.position for act in self.participations if is_user(act.author.lower(), act.time_ns)]
-        return max(own, default=-1)
+        own_positions = [
+            act.position for act in self.participations if is_user(act.author.lower(), act.time_ns)
+        ]
+        return max(own_positions, default=-1)
 
 
 class _Timeline:
@@ -109,8 +111,8 @@ class _Timeline:
         writing = next(by_others, None)
         if writing is None:
             return None
-        own = self.participations.get(name)
-        return None if own is not None and own.position > writing.position else writing
+        own_act = self.participations.get(name)
+        return None if own_act is not None and own_act.position > writing.position else writing
 
 
 def read_conversation(
