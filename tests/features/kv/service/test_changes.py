@@ -88,6 +88,20 @@ async def test_a_list_reads_no_versions_from_before_its_time():
     ]
 
 
+@pytest.mark.parametrize("late_count", [1, 9])
+@in_trio_without_leaks
+async def test_a_member_whose_clock_is_behind_hides_no_changes_of_other_members(late_count):
+    keys, _ = await counting_keys()
+    since_ns = keys.now_ns
+    await keys.write(put(b"k/conf", b"mistake"), by="ann", after_s=1)
+    keys.now_ns -= 3_600 * 10**9
+    for number in range(late_count):
+        await keys.write(put(b"k/conf", b"%d" % number), by="bob", after_s=1)
+    await keys.write(put(b"k/conf", b"last"), by="cem", after_s=3_600)
+    _, found = await listed(keys, since_ns)
+    assert [change.writer.person for change in found.changes] == ["ann", "cem"]
+
+
 @in_trio_without_leaks
 async def test_large_values_give_the_same_changes_as_small_ones():
     async def changes(size):
