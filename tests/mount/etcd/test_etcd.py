@@ -273,7 +273,7 @@ def test_a_quiet_watch_gets_only_events_and_resumes_past_an_automatic_compaction
     def from_first(prefix):
         return {"create_request": {"key": f"{prefix}/", "range_end": f"{prefix}0", "start_revision": first}}
 
-    first = max(etcd.put(key) for key in ("quiet/a", "written/a", "deleted/a")) + 1
+    first = max(etcd.put(key) for key in ("another", "quiet/a", "written/a", "deleted/a")) + 1
     with etcd.stream("watch", from_first("quiet")) as steady:
         assert next(steady)["created"]
         etcd.put("written/a")
