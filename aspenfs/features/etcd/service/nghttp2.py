@@ -40,6 +40,7 @@ _INITIAL_WINDOW_SIZE: Final = 4
 _MAX_HEADER_LIST_SIZE: Final = 6
 _FIELD_BYTES: Final = 32  # that each header counts in that size, beside its name and value
 _NO_ERROR: Final = 0
+_PROTOCOL_ERROR: Final = 1
 _ENHANCE_YOUR_CALM: Final = 11  # gRPC's clients report it as RESOURCE_EXHAUSTED
 
 # From nghttp2.h: what a callback may return, and the flags of a body's last bytes.
@@ -293,6 +294,9 @@ class Http2Session:
         if self._header_bytes > self._header_bytes_max:
             self._reset(_Frame.from_address(frame).stream_id, _ENHANCE_YOUR_CALM)
             return _ERR_TEMPORAL_CALLBACK_FAILURE  # the library skips the rest of the block
+        if len(name) != name_size or len(value) != value_size:  # ctypes has cut it at an earlier NUL
+            self._reset(_Frame.from_address(frame).stream_id, _PROTOCOL_ERROR)
+            return _ERR_TEMPORAL_CALLBACK_FAILURE
         self._headers[name] = value
         return 0
 

@@ -20,7 +20,7 @@ from hyperframe.frame import (
 
 from aspenfs.features.etcd.core.allowance import ANONYMOUS_CALLS_MAX
 from aspenfs.features.etcd.core.messages import METHODS, pb
-from aspenfs.features.etcd.service import grpc_connection
+from aspenfs.features.etcd.service import grpc_connection, nghttp2
 from aspenfs.features.etcd.service.clients import EtcdClients
 from aspenfs.features.etcd.service.grpc_connection import GrpcConnection, GrpcConnections
 from aspenfs.limits import KIB, MIB
@@ -186,6 +186,24 @@ async def test_a_call_that_is_refused_early_is_closed():
 
 
 @run
+async def test_a_probe_or_a_header_with_a_nul_is_not_taken_for_a_call():
+    peer, put = Peer(), METHODS["Put"].path
+    blocks = {
+        1: header_block("/readyz", {":method": "GET"}),
+        3: header_block(put, {":method": "GET"}),
+        5: header_block(f"{put}\0more"),
+        7: header_block(put, {"token\0more": "valid"}),
+        9: PUT,
+    }
+    peer.send(b"".join(headers(stream, block) + data(stream, REQUEST) for stream, block in blocks.items()))
+    await settle()
+    answers = {frame.stream_id: frame.fields for frame in peer.frames(HeadersFrame)}
+    assert answers[1] == answers[3] == {":status": "405", "allow": "POST"}
+    assert [(frame.stream_id, frame.error_code) for frame in peer.frames(RstStreamFrame)] == [(5, 1), (7, 1)]
+    assert peer.statuses() == {9: 0}
+
+
+@run
 async def test_a_stream_waits_for_its_window_and_holds_up_no_other():
     peer, large = Peer(), message(pb.WatchRequest(create_request={"key": bytes(MIB)}).SerializeToString())
     peer.send(WindowUpdateFrame(0, 8 * MIB).serialize() + headers(1, WATCH) + data(1, 3 * large))
@@ -211,7 +229,7 @@ async def test_nothing_is_parsed_while_the_peer_does_not_read():
     assert (peer.is_reading, len(peer.frames(PingFrame))) == (True, 5000)
 
 
-def test_a_flood_of_resets_is_parsed_in_steps_and_ended():
+def test_a_flood_of_resets_is_parsed_in_steps_and_ended(monkeypatch):
     async def main():
         peer, sent_count = Peer(), 0
         while not peer.is_closed:
@@ -221,9 +239,12 @@ def test_a_flood_of_resets_is_parsed_in_steps_and_ended():
             assert peer.api.started_count - sent_count < 1000
             sent_count += 5000
             await until(lambda: peer.is_reading or peer.is_closed)
-            assert sent_count < 500_000
+            assert sent_count < 50_000
         assert peer.api.started_count > 30_000
 
+    # The library refills by its own clock, with which a slow machine would never reach the limit.
+    monkeypatch.setattr(nghttp2, "_RESETS_PER_S", 0)
+    monkeypatch.setattr(nghttp2, "_load", nghttp2._load.__wrapped__)
     asyncio.run(main())
 
 
