@@ -8,7 +8,10 @@ import pytest
 
 from tests.mount.site.buttons import button_on, buttons_in_templates, buttons_on
 from tests.mount.site.form_table import CONFLICTS, IS_REFUSED, ONLY_SHOWS, ROWS, Scene
-from tests.mount.site.team import Person
+from tests.mount.site.team import PASSWORD, Person
+from tests.support.forge.gits import new_key
+from tests.support.mount.visitors import Visitor
+from tests.support.secrets import totp
 
 SMALL_LOG = True
 # Jinja fills in both the value and the label of a button here, so only a page shows which buttons there are.
@@ -117,6 +120,7 @@ def outcome_of(responses):
     return response.headers.get("location"), response.text, response.cookies.get("aspen")
 
 
+@pytest.mark.timeout(600)  # it takes minutes on a busy machine, and a sign-in stays recent for only 900 s
 def test_each_form_is_sent_twice_and_after_its_subject_has_changed(team, scene):
     seen = []
     faults = []
@@ -206,6 +210,75 @@ def test_a_name_that_matches_nothing_needs_a_confirmation_that_holds_for_no_othe
         assert again.press(visitor, {field: typo.replace(typo[1], "x"), **ticked(refused)}).status == 400
         assert again.press(visitor, ticked(refused)).status == 200
         assert typo in visitor.get(address).response.text
+
+
+def test_revoking_what_is_revoked_already_is_no_error(team, scene):
+    person = scene.new_member()
+    person.submit(person.get("/account"), "add-key", key=new_key())
+    button_on(person.get("/account"), "account: create-token").press(person, {"name": "mine"})
+    own_login, other_login = (scene.log_in_again(person)["accessor"] for _ in range(2))
+    shared = f"{scene.secret()[0]}?tab=access"
+    scene.by_bob(shared, name=person.name)
+    account = person.get("/account")
+    end_login = button_on(scene.admin.get(scene.page_of(person.name)), "person: end-login", other_login)
+    for visitor, page, key, having in (
+        (person, account, "account: remove-key", ""),
+        (person, account, "account: revoke-token", ""),
+        (person, account, "account: end", own_login),
+        (scene.admin, end_login.press(scene.admin), "person: end-login, yes", ""),
+        (scene.admin, scene.admin.get(scene.page_of(scene.invited()[0])), "person: withdraw", ""),
+        (scene.admin, scene.admin.get(shared), "secrets access: disallow", person.name),
+    ):
+        button = button_on(page, key, having)
+        statuses = [button.press(visitor, {"page_id": tab}).status for tab in ("first", "second")]
+        assert statuses == [200, 200], key
+
+    name, _ = scene.invited()
+    withdraw = button_on(scene.admin.get(scene.page_of(name)), "person: withdraw")
+    team.log_in(name)
+    assert "the link was used" in withdraw.press(scene.admin).text("*[@role='alert']")
+
+
+def test_a_page_from_before_an_upgrade_overwrites_nothing(team, scene):
+    def send_as_0_10(page, key, **typed):
+        button = button_on(page, key)
+        fields = {name: text for name, text in button.fields.items() if not re.match("shown|page_id", name)}
+        headers = {"sec-fetch-site": "same-origin", "sec-fetch-dest": "document"}
+        return scene.admin.request("POST", button.address, data=fields | typed, headers=headers)
+
+    base = scene.repository(rules=[{"refs": "refs/heads/main", "approvals": 1}])
+    settings = scene.admin.get(f"{base}/settings")
+    issue = scene.admin.get(scene.issue())
+    for page, key, typed in (
+        (settings, "settings: general", {"description": "Typed"}),
+        (settings, "settings: rule", {"checks": "Typed"}),
+        (issue, "item: edit", {"body": "Typed"}),
+        (issue, "item: labels", {"labels": "Typed"}),
+        (scene.admin.get(scene.secret()[0]), "secrets: delete", {}),
+    ):
+        refused = send_as_0_10(page, key, **typed)
+        assert (refused.status, "upgrade" in refused.text("*[@role='alert']")) == (409, True), key
+        assert typed.items() <= button_on(refused, key).fields.items(), key
+        assert "Typed" not in scene.admin.get(page.response.url).response.text
+    assert send_as_0_10(issue, "item: comment", body="A comment").status == 200
+
+
+def test_back_and_a_reload_after_signing_out_show_no_codes_and_set_no_session(team, scene):
+    name, link = scene.invited()
+    visitor = Visitor(team.url)
+    page = button_on(visitor.get("/invitation"), "invitation: Continue").press(
+        visitor, {"password_link": link}
+    )
+    accept = button_on(page, "invitation: save")
+    chosen = dict.fromkeys(("new_password", "repeated_password"), PASSWORD)
+    chosen["one_time_password"] = totp.code(page.text("#key"))
+    [code, *_] = accept.press(visitor, chosen).text("#codes").split()
+    page = visitor.submit(visitor.get("/sign-in"), "Sign in", username=name, password=PASSWORD)
+    sign_in = button_on(page, "sign-in: Sign in")
+    assert "aspen" in sign_in.press(visitor, {"one_time_password": code}).response.cookies
+    visitor.submit(visitor.get("/account"), "Sign out")
+    assert accept.press(visitor, chosen).text("h1") == "Already done"
+    assert "aspen" not in sign_in.press(visitor, {"one_time_password": code}).response.cookies
 
 
 def test_an_answer_is_only_for_its_session_and_a_reload_after_a_restart_does_nothing(team, scene):

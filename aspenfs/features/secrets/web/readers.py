@@ -42,6 +42,8 @@ async def answer(
             effect = await sharing.share(visit, place, IdentityIndex(core.store))
         return redirect(f"{place.address}?tab=access&{effect}")
     except errors.AspenError as error:
+        if error.reason == errors.Reason.NO_GRANT:
+            return redirect(f"{place.address}?tab=access&{sharing.NO_GRANT}")
         return (await _page(site, visit, place, mountpoint, core)).refused(error)
 
 

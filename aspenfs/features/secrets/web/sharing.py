@@ -14,12 +14,12 @@ from aspenfs.access.core.policies.folders import as_typed
 from aspenfs.access.core.policies.policy_store import first_grant
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import Authorizer
-from aspenfs.errors import Reason
 from aspenfs.features.secrets.web.places import SecretPlace
 from aspenfs.features.site.api import Visit
 
 _PATTERN: Final = re.compile(r"\*|/\+(/|\Z)|\{\{")  # in a policy, such a path means other secrets too
 _EXPLANATION: Final = re.compile(r'policy (.+?): path "(.*)" allows ')  # by `Acl.explain`
+NO_GRANT: Final = "done=no_grant"  # the query after a share that has ended already
 _NAMES_SHOWN: Final = 20  # of those whom a deny keeps out; they travel in the next page's address
 _RIGHTS_SHOWN: Final = 8  # of those that stay after a share has ended, which travel likewise
 
@@ -86,7 +86,7 @@ async def end_for_unix(place: SecretPlace, users: UnixUsers, rule_name: str) -> 
     )  # first, so that no answer shows which rules exist
     rule = next((rule for rule in await users.all() if rule.name == rule_name), None)
     if rule is None:
-        raise errors.NotFound("that grant has already been revoked, so nothing was changed")
+        return NO_GRANT
     name = f"{place.name}*" if place.is_folder else place.name
     data: dict[str, object] = {"disallow": sorted({place.path(name), place.listing(name)})}
     data |= {"gid": rule.gid} if rule.uid is None else {"uid": rule.uid}
@@ -108,19 +108,12 @@ def _still_readable(left: Sequence[JSON], place: SecretPlace, index: IdentityInd
 
 
 async def _send(authorizer: Authorizer, data: JSON) -> JSON:
-    """Changes a grant. The usual errors name commands, so they are replaced."""
+    """Changes a grant. The usual error for an unknown name names a command, so it is replaced."""
     try:
         return (await authorizer.request(SecretsOperation.UPDATE, "identity/grants", data)).data or {}
     except errors.NotFound:
         raise errors.NotFound(
             "no such person or group: enter a name from the People page, or @ followed by a group name"
-        ) from None
-    except errors.InvalidArgument as error:
-        if error.reason != Reason.NO_GRANT:
-            raise
-        raise errors.InvalidArgument(
-            "this person or group has no direct grant, so nothing was changed. If they have access through a "
-            "group or a folder, stop sharing there"
         ) from None
 
 

@@ -24,10 +24,13 @@ class ShownState:
     It takes each field that was left alone out of `form`, so no handler can write it, and a refused form
     shows its present value. A declaration stays in `form`, and so in the refused form, until the user has
     been told of the change.
+
+    A form that `is_from_former_release` has declared nothing, so it counts as stale wherever that matters.
     """
 
-    def __init__(self, form: dict[str, str]) -> None:
+    def __init__(self, form: dict[str, str], *, is_from_former_release: bool = False) -> None:
         self._form = form
+        self._is_from_former_release = is_from_former_release
         self._values = {
             name.removeprefix(_SHOWN): _as_sent(text)
             for name, text in form.items()
@@ -41,8 +44,17 @@ class ShownState:
         """Returns a value as the page has shown it, or "" if the form has not declared it."""
         return self._values.get(name, "")
 
+    def require_declared(self) -> None:
+        """Raises Stale if nobody can tell what the form's page has shown."""
+        if self._is_from_former_release:
+            raise errors.Stale(
+                "your page was from before an upgrade and may be outdated, so nothing was done: "
+                "compare it with this page in a new tab before you send the form again"
+            )
+
     def require_unchanged(self, subject: str, **present: object) -> None:
         """Raises Stale if a present value differs from the shown one. `subject` is, say, "this key"."""
+        self.require_declared()
         changed = [name for name, value in present.items() if self._has_changed(name, str(value))]
         if changed:
             self._forget(changed)
@@ -56,6 +68,7 @@ class ShownState:
 
         Raises Stale if somebody else has meanwhile given one of them another text.
         """
+        self.require_declared()
         typed = {name: self._form[name] for name in present if name in self._form}
         clashes = [
             name

@@ -5,6 +5,9 @@ Each is sent twice. With `sign_out=ask` it changes nothing, and shows what would
 """
 
 from typing import Final
+from urllib.parse import quote
+
+from starlette.responses import Response
 
 from aspenfs import errors
 from aspenfs.access.core.logins.login_address import LoginAddress
@@ -14,12 +17,12 @@ from aspenfs.access.service import invitations, revocation
 from aspenfs.access.service.invitations import PasswordLogin
 from aspenfs.features.site.web.copy_button import COPY_SCRIPT
 from aspenfs.features.site.web.forms import digest_of
-from aspenfs.features.site.web.visit import Visit, WebPage
+from aspenfs.features.site.web.visit import Visit, WebPage, redirect
 
 ACTIONS: Final = ("invite-again", "reset-factor", "end-login")
 
 
-async def answer(core: AccessCore, by: CallerCredentials, visit: Visit, person: JSON) -> WebPage:
+async def answer(core: AccessCore, by: CallerCredentials, visit: Visit, person: JSON) -> WebPage | Response:
     """Handles one of ACTIONS."""
     action = visit.form["action"]
     choice = visit.form.get("sign_out")
@@ -32,7 +35,10 @@ async def answer(core: AccessCore, by: CallerCredentials, visit: Visit, person: 
         visit.shown.require_unchanged(subject, credential=present.get(action, ""))
     values = {"person": person, "action": action, "is_question": False, "outcome": None}
     if choice in ("ask", "yes"):  # also for yes, so that a missing right refuses the reset too
-        preview, _ = await revocation.call_and_collect(core, by, "identity.preview-sign-out", wanted)
+        try:
+            preview, _ = await revocation.call_and_collect(core, by, "identity.preview-sign-out", wanted)
+        except errors.NotFound:  # that login has ended already
+            return redirect(f"/people/{quote(person['id'])}")
         if choice == "ask" and preview["ended"]:
             return WebPage("sign_out.html", values | {"is_question": True, "outcome": preview})
 
@@ -54,16 +60,18 @@ async def answer(core: AccessCore, by: CallerCredentials, visit: Visit, person: 
 
 
 async def states(core: AccessCore, person: JSON, login: str) -> dict[str, str]:
-    """Returns, by the action of each reset, a digest of what it would replace. An unknown login has none."""
+    """Returns, by action, a digest of the credential that it concerns. An unknown login has none."""
     opened = core.opened()
     entity = await opened.personal.get(person["id"])
     users = (await opened.logins.passwords_of(entity)).get(login)
     if users is None:
         return {}
     user = PasswordLogin.parse(login).user
+    salt = await users.salt_of(user)
     link_ns = entity.invitation.created_ns if entity.invitation else 0
     return {
-        "invite-again": digest_of(await users.salt_of(user), link_ns),
+        "invite-again": digest_of(salt, link_ns),
+        "withdraw": digest_of(salt),
         "reset-factor": await users.factors.key_digest(user),
     }
 

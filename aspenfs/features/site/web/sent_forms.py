@@ -3,10 +3,10 @@
 Each page puts a random id into its forms. Two requests with the same address, id and fields are one form that
 was sent twice, by a double click or a reload. The second waits for the first, and gets its answer.
 
-An answer can have a link or a token, so it stays only in this daemon's memory, and only for minutes. The
-browser therefore also gets a cookie with the digests of its last forms that took effect. By that, any member
-recognises a reload at any time, though it cannot repeat the answer. Only two requests that reach two members
-at once both take effect, which a proxy prevents by keeping a client on one member.
+An answer can have a link or a token, so it stays only in this daemon's memory, for minutes or until a
+sign-out. The browser therefore also gets a cookie with the digests of its last forms that took effect. By
+that, any member recognises a reload at any time, though it cannot repeat the answer. Only two requests that
+reach two members at once both take effect, which a proxy prevents by keeping a client on one member.
 """
 
 import hashlib
@@ -67,6 +67,10 @@ class SentForms:
         if not self._is_sweeping:
             self._is_sweeping = True
             trio.lowlevel.spawn_system_task(self._sweep)
+
+    def forget(self, digests: list[str]) -> None:
+        for digest in digests:
+            self._sent.drop(digest)
 
     async def _sweep(self) -> None:
         """Drops answers in time even if no other request comes, since they may hold a token."""

@@ -37,6 +37,7 @@ _FORMS: Final = {  # the action, with its place on the page and its fields
         ("user", "password", "one_time_password", "new_password", "repeated_password"),
     ),
 }
+_REVOCATIONS: Final = ("remove-key", "revoke-token", "end")
 _TTLS_S: Final = tuple(days * 86_400 for days in (1, 7, 30, 90, 365))
 
 
@@ -84,7 +85,9 @@ async def answer(visit: Visit, visitor: Visitor) -> WebPage | Response:
             return redirect("/account?changed=password")
         result = await accounts.METHODS[f"account.{action}"](requester, params)
     except REFUSALS as error:
-        return (await _page(visit, requester)).refused(error)
+        is_revoked_already = action in _REVOCATIONS and isinstance(error, errors.NotFound)
+        if not is_revoked_already:
+            return (await _page(visit, requester)).refused(error)
     if action != "create-token":
         return redirect(f"/account#{place}")
     visit.took_effect = True

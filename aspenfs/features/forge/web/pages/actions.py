@@ -179,7 +179,9 @@ async def _change_names(
 ) -> None:
     """Applies the visitor's changes to the labels, assignees or reviewers, and keeps those of others."""
     tracker = repository_visit.tracker
-    old = names_in(repository_visit.visit.shown.get(field))
+    shown = repository_visit.visit.shown
+    shown.require_declared()
+    old = names_in(shown.get(field))
     new = names_in(form[field]) if field in form else old
     changes = {"labels": tracker.label, "assignees": tracker.assign, "reviewers": tracker.request_review}
     await changes[field](item.number, who, add=sorted(new - old), remove=sorted(old - new))
