@@ -75,6 +75,17 @@ def test_the_session_of_a_suspended_person_ends_too(cluster):
     copy.get("/account", 401)
 
 
+@pytest.mark.parametrize(
+    ("button", "typed"), [("Sign in", {"password": "a wrong one"}), ("Sign in with a token", {"token": "x"})]
+)
+def test_a_session_can_be_ended_after_a_failure_to_sign_in_again(cluster, button, typed):
+    ann, _, copy = signed_in(cluster)
+    refused = ann.submit(ann.get("/sign-in?again=1"), button, 401, **typed)
+    ann.get("/account")
+    ann.submit(refused, "Sign out")
+    copy.get("/account", 401)
+
+
 def test_a_key_or_token_needs_a_recent_sign_in(cluster):
     ann, page, _ = signed_in(cluster)
     login = cluster[1].aspen("secrets", "write", "auth/userpass/login/ann", f"password={PASSWORD}", "--json")
