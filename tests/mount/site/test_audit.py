@@ -7,6 +7,7 @@ from urllib.parse import quote
 
 import pytest
 
+from aspenfs.access.service.audit.paths import RECORDS_PATH
 from tests.mount.site.team import PASSWORD
 from tests.support.mount.visitors import Visitor
 from tests.support.secrets import totp
@@ -109,6 +110,14 @@ def person(team):
     name = f"user{time.time_ns()}"
     team.sh(f"echo '{PASSWORD}' | aspen account add {name} --password-file - 2>&1")
     return name
+
+
+def test_a_search_for_a_person_gives_away_no_path_that_the_auditor_may_not_see(team, person):
+    team.write(f"auth/userpass/users/{person}/password", password="another long password")
+    change = json.loads(team.sh(f"aspen audit search auth/userpass/users/{person}/password --json"))
+    for rights, sees_paths in (("read sudo", False), ("read list sudo", True)):
+        page = team.person({RECORDS_PATH: rights}).get("/audit", params={"q": person})
+        assert (change["time"] in page.text()) == sees_paths
 
 
 def test_a_clone_with_a_password_has_no_refusal(team, person, tmp_path):

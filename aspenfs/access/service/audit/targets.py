@@ -3,14 +3,16 @@
 from collections.abc import Iterator
 
 from aspenfs.access.core.audit.targets import GROUP_PATHS, Target
+from aspenfs.access.core.decision import Subject
 from aspenfs.access.core.identity import guests
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.router import AccessCore
+from aspenfs.access.service.audit.paths import may_see
 from aspenfs.access.service.holders import Holder, HolderLogin
 
 
-async def target_of(core: AccessCore, holder: Holder, *, may_hash: bool) -> Target:
-    """Returns a holder as the target of acts. Unless it `may_hash`, only acts with a clear path are found."""
+async def target_of(core: AccessCore, holder: Holder, viewer: Subject | None) -> Target:
+    """Returns a holder as the target of acts. It has only those paths that `viewer` may see in clear."""
     if holder.group:
         name = IdentityIndex(core.store).name_of(holder.group)
         names = {holder.group, f"@{name}"}
@@ -25,8 +27,9 @@ async def target_of(core: AccessCore, holder: Holder, *, may_hash: bool) -> Targ
             names.add(holder.account)
         paths = list(_paths_of(holder))
     lower_names = sorted(name.lower() for name in names if name)
-    if not may_hash:
+    if viewer is None or not core.seal.is_open:
         return Target(lower_names)
+    paths = [path for path in paths if may_see(viewer, path)]  # a match would tell what a hash stands for
     hashed = await core.opened().path_hashes.load()
     return Target(
         lower_names, [str(hashed(path)) for path in paths], [str(hashed(path)) for path in GROUP_PATHS]
