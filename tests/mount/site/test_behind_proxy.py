@@ -160,6 +160,7 @@ def test_going_back_to_the_provider_keeps_the_session_and_signing_in_again_repla
     at_provider(browser, "Allow")
     first = browser.cookies()[SESSION]["value"]
     browser.back()
+    browser.wait_for_words("Allow")
     browser.follow("Allow")
     assert "Sign out" in browser.text()
 

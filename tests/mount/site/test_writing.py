@@ -149,10 +149,9 @@ def test_a_long_diff_keeps_its_navigation_its_place_its_folds_and_its_drafts(tea
     for selector in ("#F2 > summary", ".changed-files .finish", ".changed-files li:last-child"):
         assert 0 <= top_of(browser, selector) < 300, selector
     listed = [line for line in browser.text(".changed-files ul").splitlines() if not line.startswith("+")]
-    assert (listed, browser.text(".changed-files [aria-current] .grow")) == (
-        ["a.py", "src/", "b.py", "c.py"],
-        "b.py",
-    )
+    assert listed == ["a.py", "src/", "b.py", "c.py"]
+    # The event of a scroll comes only with the next frame.
+    until(browser, "document.querySelector('.changed-files [aria-current] .grow')?.innerText == 'b.py'")
     assert browser.text(".changed-files .finish") == "Finish review (2 unsent)"
     place = top_of(browser, "#F2R50")
     press(browser, "#F2R50 + tr [name=action]")
@@ -187,5 +186,5 @@ def test_drafts_are_kept_from_the_next_person_and_end_with_the_sign_out(team, an
     browser.type("textarea", "Private")
     assert browser.evaluate("localStorage.length") == 1
     browser.follow("Sign out")
-    assert browser.evaluate("localStorage.length") == 0
+    until(browser, "localStorage.length == 0")  # another process of the browser clears it
     browser.sign_in(team.url, ann.token)
