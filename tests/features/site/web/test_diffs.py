@@ -73,7 +73,7 @@ def test_what_belongs_to_a_line_is_shown_once_below_it_or_apart(view: str) -> No
         base="",
         budget=CpuBudget(0),
         below={place: f"note{at}" for at, place in enumerate(places)},
-        show_below=str,
+        show_below=lambda note, _anchor: note,
         comment_url="?",
     )
     order = " ".join(re.findall(r'note\d|(?<=id="F1)R\d+', html))
