@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 from contextlib import closing
 
 import pytest
@@ -113,7 +114,8 @@ def test_a_private_repository_looks_like_a_missing_one(server, path):
         steps = [
             (step.status_code, step.headers.get("location"), step.text) for step in (*last.history, last)
         ]
-        return str(steps).replace(f"team/{name}", "NAME").replace(f"team%2F{name}", "NAME")
+        text = re.sub(r'name="page_id" value="\w+"', "", str(steps))  # which is random
+        return text.replace(f"team/{name}", "NAME").replace(f"team%2F{name}", "NAME")
 
     for who in ("eve", ""):
         assert seen("app", who) == seen("nil", who)
