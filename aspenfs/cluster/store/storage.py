@@ -61,8 +61,7 @@ def open_storage(
     """
     reset_to = state_swap.recover(RealDisk(directory)) if directory.exists() else None
     marker = quarantine.read(directory)
-    existing = identity.read(directory)
-    node = existing or identity.create(directory, name, entropy)
+    node = identity.read(directory) or identity.create(directory, name, entropy)
     disk = RealDisk(directory) if disk is None else disk
     wal = Wal.open(
         disk,
@@ -85,10 +84,7 @@ def open_storage(
             marker = salvage.quarantined(directory, node.node_id, error)
             summary = None
             logger.error("the state is damaged, and a new copy will be fetched: %s", error)
-        # Release 0.1.0 may have to open the state of a joining node, until all members are upgraded.
-        state = StateDb(
-            directory / STATE_DIRECTORY, map_bytes=map_bytes, free_bytes=free_bytes, seals=existing is None
-        )
+        state = StateDb(directory / STATE_DIRECTORY, map_bytes=map_bytes, free_bytes=free_bytes)
     except BaseException:
         wal.close()
         raise
