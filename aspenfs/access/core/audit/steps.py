@@ -272,9 +272,9 @@ def _take_groups(name: str, steps: _Steps, name_of: NameOf) -> list[str]:
 
 
 def _is_end_date(step: Record, name: str, name_of: NameOf) -> bool:
-    is_only_date = _is_request(step, "write identity/entity/id/.+") and [*step.get("details", {})] == [
-        "until"
-    ]
+    if not _is_request(step, "write identity/entity/id/.+"):
+        return False
+    is_only_date = list(step.get("details", {})) == ["until"]
     return is_only_date and _may_be(step["path"].rpartition("/")[2], name, name_of)
 
 

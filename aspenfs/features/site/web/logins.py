@@ -106,10 +106,8 @@ class PageLogins:
         await self._secrets.store.barrier()
         tokens = self._secrets.opened().tokens
         stored = await tokens.rows.find(token)
-        if (
-            stored is None or not stored.token.accessor
-        ):  # it has ended, or is a batch token, which is not stored
-            return
+        if stored is None or not stored.token.accessor:
+            return  # it has ended, or is a batch token, which is not stored
         with suppress(errors.AccessDenied):  # it has ended meanwhile
             await self._secrets.revoke_own(await tokens.identity_of(stored.token, token, visit.peer.remote))
 

@@ -166,7 +166,9 @@ async def _save_access(repository_visit: RepositoryVisit, requester: Requester) 
     wanted = change_settings(settings, {role: words_in(text) for role, text in edits.items()})
     added_names = set()
     for role in edits:
-        kept_names = {*getattr(settings, role), *([ANONYMOUS] if role == "readers" else [])}
+        kept_names = set(getattr(settings, role))
+        if role == "readers":
+            kept_names.add(ANONYMOUS)
         added_names |= set(getattr(wanted, role)) - kept_names
     _confirm_unmatched(repository_visit, added_names)
     await _store_policy(requester, settings, wanted)
