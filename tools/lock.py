@@ -10,7 +10,7 @@ requirements/dev.lock      what the tests run with, beside the first and the ext
 requirements/servers.lock  object stores for the tests, where conda-forge's builds cannot be installed
 
 The hashes cover every wheel and source archive of a version, so a lock made here holds for each
-Python from 3.11 and each machine. Where packages come from is the installing machine's business: a lock
+machine. Where packages come from is the installing machine's business: a lock
 with an address in it is refused.
 """
 
