@@ -18,12 +18,10 @@ taken for that of a node alone, which is its own majority.
 from collections.abc import Awaitable, Callable, Collection
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from aspenfs.limits import REPORT_S, WALL_CLOCKS_APART_S
 from aspenfs.seams import Clock
-
-T = TypeVar("T")
 
 _NS: Final = 10**9
 _APART_NS: Final = WALL_CLOCKS_APART_S * _NS
@@ -215,17 +213,17 @@ async def compared(clock: Clock) -> Verdict:
     return verdict_of(clock)
 
 
-async def run_deletions(clock: Clock, work: Callable[[], Awaitable[T]]) -> T | None:
+async def run_deletions[T](clock: Clock, work: Callable[[], Awaitable[T]]) -> T | None:
     """Runs work that deletes by age. Returns its result, or None at once if it must wait."""
     return await _run_at((await compared(clock)).deletion_ns, clock, work)
 
 
-async def run_renewals(clock: Clock, work: Callable[[], Awaitable[T]]) -> T | None:
+async def run_renewals[T](clock: Clock, work: Callable[[], Awaitable[T]]) -> T | None:
     """Runs work that renews or takes something when it is due. Returns like `run_deletions`."""
     return await _run_at((await compared(clock)).renewal_ns, clock, work)
 
 
-async def _run_at(time_ns: int | None, clock: Clock, work: Callable[[], Awaitable[T]]) -> T | None:
+async def _run_at[T](time_ns: int | None, clock: Clock, work: Callable[[], Awaitable[T]]) -> T | None:
     if time_ns is None:
         return None
     chosen = _ChosenTime(time_ns - clock.monotonic_ns())

@@ -26,12 +26,12 @@ class Histogram:
         words[1] += duration_ns
         words[2 + bisect_left(BOUNDS_NS, duration_ns)] += 1
 
-    def __add__(self, other: "Histogram") -> "Histogram":
+    def __add__(self, other: Histogram) -> Histogram:
         return Histogram(
             [own_word + other_word for own_word, other_word in zip(self.words, other.words, strict=True)]
         )
 
-    def __sub__(self, other: "Histogram") -> "Histogram":
+    def __sub__(self, other: Histogram) -> Histogram:
         return Histogram(
             [own_word - other_word for own_word, other_word in zip(self.words, other.words, strict=True)]
         )

@@ -2,14 +2,12 @@
 
 from collections import OrderedDict
 from collections.abc import Hashable
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Self
 
-Key = TypeVar("Key", bound=Hashable)
-Value = TypeVar("Value")
 _ENTRY_BYTES: Final = 400  # of a key and its place in the table
 
 
-class Lru(Generic[Key, Value]):
+class Lru[Key: Hashable, Value]:
     """An LRU cache whose values' sizes add up to at most `size_max`. By default each value has the size 1."""
 
     def __init__(self, size_max: int, *, overhead: int = 0) -> None:

@@ -59,6 +59,6 @@ def is_settled_json(text: str) -> bool:
     except json.JSONDecodeError as error:
         ends_in_string = error.msg.startswith("Unterminated string")
         return not ends_in_string and not _CUT_TOKEN.fullmatch(text, error.pos)
-    except (ValueError, RecursionError):  # too many digits or levels
+    except ValueError, RecursionError:  # too many digits or levels
         return True
     return True

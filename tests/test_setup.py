@@ -24,7 +24,7 @@ def run(checkout, script, **variables):
     ],
 )
 def test_a_replaced_or_removed_package_is_noticed(tmp_path, change, is_restored):
-    packages = tmp_path / ".venv/lib/python3.11/site-packages"
+    packages = tmp_path / ".venv/lib/python3.15/site-packages"
     for name in ("click-1.0", "trio-1.0"):
         (packages / f"{name}.dist-info").mkdir(parents=True)
     script = f"""

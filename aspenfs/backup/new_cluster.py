@@ -174,7 +174,7 @@ def _removals(engine: Engine) -> Iterator[Operation]:
     for key, record in engine.range(manager.PREFIX, manager.END):
         try:
             member: Member = manager.unpack(record.value)
-        except (ValueError, TypeError, KeyError, msgpack.UnpackException):
+        except ValueError, TypeError, KeyError, msgpack.UnpackException:
             yield delete(key)  # a row that cannot be decoded is no valid member
             continue
         if member.state != "removed":

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 from blake3 import blake3
@@ -29,8 +29,6 @@ from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.crypto.age.file import AgeIdentity
 from aspenfs.limits import BUCKET_REQUESTS_MAX, MIB
 from aspenfs.state_machine import rows
-
-T = TypeVar("T")
 
 _PARTS_AHEAD: Final = 2 * BUCKET_REQUESTS_MAX  # requested or held in memory at once
 _SEALING_BYTES_MAX: Final = MIB  # what zstd and age add to a content
@@ -60,7 +58,7 @@ class _BackgroundLoop:
         self._thread.start()
         self._token, self._nursery = started.result()
 
-    def start(self, function: Callable[..., Awaitable[T]], *arguments: Any) -> Future[T]:
+    def start[T](self, function: Callable[..., Awaitable[T]], *arguments: Any) -> Future[T]:
         future: Future[T] = Future()
 
         async def run() -> None:
@@ -80,7 +78,7 @@ class _BackgroundLoop:
 @contextmanager
 def open_point(
     bucket: S3Bucket, identities: Sequence[AgeIdentity], choice: PointChoice, warn: Callable[[str], object]
-) -> Iterator["PointReader"]:
+) -> Iterator[PointReader]:
     """Provides the reader of the chosen point. `warn` may be called in another thread.
 
     Raises what `choose` does, AccessDenied without the point's key, Unavailable if it is damaged, and
@@ -197,7 +195,7 @@ class _PartFetcher:
         try:
             body = await self._bucket.get_version(name, version_id, fmt.PART_BYTES_MAX + _SEALING_BYTES_MAX)
             content = fmt.unseal(body, self._identities, name)
-        except (errors.NotFound, errors.TooLarge, errors.AccessDenied, errors.Corrupt):
+        except errors.NotFound, errors.TooLarge, errors.AccessDenied, errors.Corrupt:
             return None
         return content if blake3(content).digest() == digest else None
 

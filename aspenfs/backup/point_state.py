@@ -9,7 +9,7 @@ import sqlite3
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterator, Sequence
 from operator import itemgetter
-from typing import Final, TypeVar
+from typing import Final
 
 from aspenfs.backup.continuous.format import PartEntry
 from aspenfs.backup.point_reader import PointReader
@@ -19,8 +19,6 @@ from aspenfs.state_machine import records, rows
 from aspenfs.state_machine.rows import Row
 from aspenfs.state_machine.state import first_keys
 from aspenfs.state_machine.types import Record
-
-T = TypeVar("T")
 
 _UNPACKED_BYTES_MAX: Final = 32 * MIB  # of the blocks in memory, as they are packed
 _KEY: Final = itemgetter(0)  # of a row, and the first key of a list or block
@@ -84,7 +82,7 @@ def _overlapping(
     return _between(entries, first, end, reverse)
 
 
-def _between(entries: Sequence[T], first: int, end: bytes, reverse: bool) -> Iterator[T]:
+def _between[T](entries: Sequence[T], first: int, end: bytes, reverse: bool) -> Iterator[T]:
     """Yields the entries from the position `first` on whose keys are below `end`, unless that is empty."""
     positions = range(first, bisect_left(entries, end, key=_KEY) if end else len(entries))  # type: ignore[arg-type]
     return (entries[position] for position in (reversed(positions) if reverse else positions))

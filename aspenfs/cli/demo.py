@@ -183,7 +183,7 @@ class _DemoCluster:
         try:
             (self.top / "a").rmdir()
             self._add_member("a", "init", "demo")
-        except (Failure, OSError):
+        except Failure, OSError:
             raise failure from None
         click.echo(f"The demo continues without mounts: {failure.message.partition(NO_MOUNT_ADVICE)[0]}")
 

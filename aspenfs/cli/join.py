@@ -248,7 +248,7 @@ def _from_stdin() -> JoinTicket:
 
 
 def _become_member(
-    wanted: NodePlan, ticket: JoinTicket, learner: bool, reporter: "_JoinReporter"
+    wanted: NodePlan, ticket: JoinTicket, learner: bool, reporter: _JoinReporter
 ) -> JoinResult:
     """Joins the cluster, creates the state directory and mounts it. The node may still be far behind."""
     reporter.say(f"asking {ticket.cluster_name} to admit this host")
@@ -297,7 +297,7 @@ async def request_admission(wanted: NodePlan, ticket: JoinTicket, learner: bool)
 
 
 def _wait_until_caught_up(
-    wanted: NodePlan, joined: JoinResult, learner: bool, reporter: "_JoinReporter"
+    wanted: NodePlan, joined: JoinResult, learner: bool, reporter: _JoinReporter
 ) -> str:
     """Waits until the node has caught up, and returns its role. Raises Failure if progress stalls."""
     last_row: Any = None
@@ -379,7 +379,7 @@ class _MountMonitor:
     Raises Refused if no leader has reached this host within _UNREACHED_S.
     """
 
-    def __init__(self, wanted: NodePlan, reporter: "_JoinReporter") -> None:
+    def __init__(self, wanted: NodePlan, reporter: _JoinReporter) -> None:
         self._wanted = wanted
         self._reporter = reporter
         self._since: float | None = None  # when the daemon first responded
@@ -414,13 +414,13 @@ def _status(directory: StateDirectory) -> Mapping[str, Any] | None:
     return status
 
 
-def _show_status(wanted: NodePlan, reporter: "_JoinReporter") -> dict[str, Any] | None:
+def _show_status(wanted: NodePlan, reporter: _JoinReporter) -> dict[str, Any] | None:
     """Displays the new node's progress and returns its member row, or None if that is not available yet."""
     status = _status(wanted.directory)
     return _show(status, reporter) if status is not None else None
 
 
-def _show(status: Mapping[str, Any], reporter: "_JoinReporter") -> dict[str, Any] | None:
+def _show(status: Mapping[str, Any], reporter: _JoinReporter) -> dict[str, Any] | None:
     """Displays the progress in `status`, and returns this node's member row, if any.
 
     While chunks are missing, the row gets the field `copied_bytes`. A learner is promoted only once it has

@@ -129,7 +129,7 @@ def running_options(mountpoint: str) -> MountOptions | None:
             with open(f"/proc/{process}/environ", "rb") as environ:
                 entries = [entry for entry in environ.read().split(b"\0") if entry.startswith(variable)]
             options = MountOptions.from_json(entries[0].removeprefix(variable).decode()) if entries else None
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             continue  # it has ended, is not ours to look at, or of another release
         if options is not None and options.mountpoint == mountpoint:
             return options

@@ -52,7 +52,7 @@ def _source() -> tuple[str, str]:
         )
     try:
         source = json.loads(Path(installed.LOCATION, "source.json").read_bytes())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise Failure(
             "this `aspen` was downloaded as a file, so it has no cluster to update from",
             advice="download /aspen/aspen.pyz from a member again",

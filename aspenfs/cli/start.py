@@ -39,7 +39,7 @@ def _piped_value(key: bytes) -> bool:
         if record is None or record.value is None or len(record.value) > _PIPE_BUF:
             return False
         os.write(1, record.value)
-    except (AspenError, OSError):
+    except AspenError, OSError:
         return False
     except KeyboardInterrupt:
         sys.exit(130)

@@ -23,7 +23,7 @@ def find_damage(directory: StateDirectory) -> list[ClusterProblem]:
         problems = _scan(directory)
     except errors.Corrupt as error:
         problems = [conditions.STATE_DAMAGED(f"the state is damaged: {error.file}: {error.finding}", _CHECK)]
-    except (errors.AspenError, OSError):  # it cannot be read just now, or by this user or release
+    except errors.AspenError, OSError:  # it cannot be read just now, or by this user or release
         return []
     return [] if is_locked(directory) else problems  # a daemon that has started meanwhile changes the file
 

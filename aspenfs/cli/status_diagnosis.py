@@ -152,7 +152,7 @@ def _stale_mountpoint(directory: StateDirectory) -> str | None:
     """Returns the mountpoint of the stale mount that a killed daemon has left, or None."""
     try:
         connection = int(directory.lock.read_text(encoding="ascii"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     table = read_mounts()
     return next((mount.mountpoint for mount in table if mounts.is_of(mount, connection)), None)

@@ -7,24 +7,11 @@ them with `Client`. None imports click or trio. Each name is imported at its fir
 The commands use the lower modules directly, because they report outages and keep their released errors.
 """
 
-import importlib
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from aspenfs.client.api import Client, Message, Topic
-    from aspenfs.client.connection import KeyEvent, KeyRecord
-    from aspenfs.client.keys import Compare, If, Op, Operation, OpResult, TxnResult
-    from aspenfs.client.leases import Lease
-    from aspenfs.client.locks import Lock
-else:
-
-    def __getattr__(name: str) -> object:
-        if name in __all__:
-            for module in ("connection", "keys", "leases", "locks", "api"):
-                if name in (exported := vars(importlib.import_module(f"{__name__}.{module}"))):
-                    return exported[name]
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
+lazy from aspenfs.client.api import Client, Message, Topic
+lazy from aspenfs.client.connection import KeyEvent, KeyRecord
+lazy from aspenfs.client.keys import Compare, If, Op, Operation, OpResult, TxnResult
+lazy from aspenfs.client.leases import Lease
+lazy from aspenfs.client.locks import Lock
 
 __all__ = [
     "Client", "Compare", "If", "KeyEvent", "KeyRecord", "Lease", "Lock", "Message", "Op", "OpResult",

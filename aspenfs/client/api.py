@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.client.connection import (
@@ -41,7 +41,6 @@ from aspenfs.client.locks import ELECTIONS, LOCKS, Lock, LockClaim, holders, own
 from aspenfs.client.topics import GroupConsumer, Received, TopicClient, member_name, renewal_period_s
 from aspenfs.host.paths import choose_socket
 
-T = TypeVar("T")
 _IDLE_MAX: Final = 4  # connections that stay open between requests; a user's share of the node's is bounded
 _log = logging.getLogger("aspenfs.client")
 
@@ -62,7 +61,7 @@ class Client:
     ) -> None:
         self._pool = _Pool(None if state_dir is None else os.fspath(state_dir), timeout_s)
 
-    def __enter__(self) -> "Client":
+    def __enter__(self) -> Client:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -132,7 +131,7 @@ class Client:
 
     def watch(
         self, prefix: Data = b"", *, exact: bool = False, from_revision: int = 0
-    ) -> Generator[tuple[int, list[KeyEvent]], None, None]:
+    ) -> Generator[tuple[int, list[KeyEvent]]]:
         """Yields (revision, events) for each change of the keys that begin with `prefix`, or with `exact` of
         that one key.
 
@@ -153,7 +152,7 @@ class Client:
         next(stream, None)  # it has no events, and shows that the watch has begun
         return stream
 
-    def follow(self, prefix: Data) -> Generator[dict[bytes, bytes], None, None]:
+    def follow(self, prefix: Data) -> Generator[dict[bytes, bytes]]:
         """Yields the values of all keys that begin with `prefix`: now, and after each change.
 
         It waits through restarts and outages, and reads the keys again if the history is gone or the
@@ -193,7 +192,7 @@ class Client:
         claim = self._pool.read(lambda connection: next(holders(connection, prefix)))
         return None if claim is None else claim.value
 
-    def observe(self, name: Data) -> Generator[bytes | None, None, None]:
+    def observe(self, name: Data) -> Generator[bytes | None]:
         """Yields what `leader` returns: now, and after each change of leader."""
         prefix = queue_prefix(ELECTIONS, to_bytes(name))
 
@@ -205,7 +204,7 @@ class Client:
 
     # --- topics ---
 
-    def topic(self, name: str) -> "Topic":
+    def topic(self, name: str) -> Topic:
         """Returns the topic `name`, which `aspen topic create` has made. This sends no request."""
         return Topic(self._pool, name)
 
@@ -233,7 +232,7 @@ class Topic:
     are warnings of the logger `aspenfs.client`.
     """
 
-    def __init__(self, pool: "_Pool", name: str) -> None:
+    def __init__(self, pool: _Pool, name: str) -> None:
         self._pool = pool
         self.name = name
 
@@ -252,7 +251,7 @@ class Topic:
             answer = self._link(connection).publish(messages, *numbering, delay_ms=round(delay_s * 1000))
         return [(partition, offset) for partition, offset in answer["places"]]
 
-    def read(self, *, follow: bool = False, from_end: bool = False) -> Generator[Message, None, None]:
+    def read(self, *, follow: bool = False, from_end: bool = False) -> Generator[Message]:
         """Yields the messages that the topic has, and changes nothing. With `follow` it waits for new ones,
         through any outage. `from_end` leaves out those that are there when the loop begins.
         """
@@ -265,7 +264,7 @@ class Topic:
 
         return self._pool.stream(messages)
 
-    def consume(self, group: str) -> Generator[Message, None, None]:
+    def consume(self, group: str) -> Generator[Message]:
         """Yields this consumer's share of the messages of a group, one at a time, through any outage. A
         missing group is created, if the user may do that; in a queue, only the first group is.
 
@@ -385,7 +384,7 @@ class _Pool:
             else:
                 connection.close()
 
-    def read(self, request: Callable[[ControlClient], T]) -> T:
+    def read[T](self, request: Callable[[ControlClient], T]) -> T:
         with self._borrowed() as connection:
             return retried(connection, partial(request, connection))
 
@@ -400,7 +399,7 @@ class _Pool:
                     raise
                 raise errors.OutcomeUnknown(f"the write may or may not take effect: {error}") from error
 
-    def stream(self, items: Callable[[ControlClient], Iterator[T]]) -> Generator[T, None, None]:
+    def stream[T](self, items: Callable[[ControlClient], Iterator[T]]) -> Generator[T]:
         """Yields `items` of a new connection, until the pool is closed."""
         self._drop_inherited()
         streaming = self._streaming

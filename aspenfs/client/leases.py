@@ -75,7 +75,7 @@ class Lease:
             raise
         threading.Thread(target=self._keep_alive, daemon=True).start()
 
-    def __enter__(self) -> "Lease":
+    def __enter__(self) -> Lease:
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:

@@ -217,7 +217,7 @@ class Lock:
             raise
         self.fence: Compare = If.create_revision(claim.key, "=", self.token)
 
-    def __enter__(self) -> "Lock":
+    def __enter__(self) -> Lock:
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:

@@ -3,15 +3,13 @@
 import os
 import sys
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import click
 
 from aspenfs.console.output import Failure, failures
 from aspenfs.host import user_files
 from aspenfs.host.proof import PROOF_BYTES_MAX, ProofSource
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _FILE = click.Path(exists=True, dir_okay=False)
 _PROOFS = {"userpass": "password", "jwt": "JWT", "approle": "secret ID", "token": "token"}
@@ -34,7 +32,7 @@ _OPTIONS = (
 )
 
 
-def login_options(command: F) -> F:
+def login_options[F: Callable[..., Any]](command: F) -> F:
     """Adds the options whose values make a `LoginOptions`."""
     for option in reversed(_OPTIONS):  # as decorators apply, so that the help keeps their order
         command = option(command)

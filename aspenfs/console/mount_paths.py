@@ -78,8 +78,8 @@ def local_path(status: Mapping[str, Any], path: str) -> str:
 def _may_be_relative(
     given: str,
     here: str,
-    now: "_MountView",
-    views: "Sequence[_MountView]",
+    now: _MountView,
+    views: Sequence[_MountView],
     *,
     is_in_trash: Callable[[str], bool],
     destroys: bool,

@@ -9,11 +9,9 @@ A group's properties hold for all commands below it. Each start of `aspen` impor
 
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import Final, TypeVar
+from typing import Final
 
 import click
-
-C = TypeVar("C", bound=click.Command)
 
 _ATTRIBUTE: Final = "aspen_properties"  # of a click command, so that the copy for an alias has it too
 
@@ -61,7 +59,7 @@ def place_of(properties: frozenset[Property]) -> Property:
     return next((place for place in PLACES if place in properties), Property.NEEDS_MEMBER)
 
 
-def declare(*properties: Property) -> Callable[[C], C]:
+def declare[C: click.Command](*properties: Property) -> Callable[[C], C]:
     """Returns a decorator that gives a command or a group these properties."""
 
     def decorate(command: C) -> C:

@@ -99,7 +99,7 @@ class Call:
     def user(self) -> LocalUser:
         return LocalUser(self.uid, self.gid, self.groups)
 
-    def changed(self, params: Mapping[str, Any], send_item: Callable[[Any], Awaitable[None]]) -> "Call":
+    def changed(self, params: Mapping[str, Any], send_item: Callable[[Any], Awaitable[None]]) -> Call:
         """Returns this call with other parameters and another receiver of items, for a wrapped handler."""
         return Call(
             params,

@@ -49,7 +49,7 @@ WIRE_ATTRIBUTES: Final = KeyRecord._fields.index("attributes")
 _FIELD_COUNT: Final = len(KeyRecord._fields)
 
 
-def wire_record(key: bytes, row: "Record | None", *, keys_only: bool = False) -> WireRecord:
+def wire_record(key: bytes, row: Record | None, *, keys_only: bool = False) -> WireRecord:
     """Describes a row of the store for the control socket. An absent key is just [key].
 
     `key` lacks the store's prefix. With `keys_only`, the value and the size are None.
@@ -75,7 +75,7 @@ def record_from_wire(fields: WireRecord) -> KeyRecord:
     return KeyRecord(*fields[:_FIELD_COUNT])
 
 
-def describe_key(key: bytes, row: "Record", *, with_value: bool) -> KeyRecord:
+def describe_key(key: bytes, row: Record, *, with_value: bool) -> KeyRecord:
     """Returns the record of a row of the store for a login or a web page.
 
     It has the size even if it lacks the value. Of the attributes it has only the time, since neither a login

@@ -70,7 +70,7 @@ class ControlOutbox:
         self.write(self._encode(message))
 
     @contextmanager
-    def holding(self, size: int) -> Generator[None, None, None]:
+    def holding(self, size: int) -> Generator[None]:
         """Counts memory that an answer occupies until the block has sent it."""
         self._count(size)
         try:

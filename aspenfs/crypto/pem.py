@@ -73,7 +73,7 @@ def _body(text: str) -> str:
 def _decoded(text: str, message: str) -> bytes:
     try:
         der = base64.b64decode(_BLANK.sub("", text), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         der = b""
     if not der:
         raise errors.InvalidArgument(message)
@@ -148,6 +148,6 @@ def has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
         return False
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (InvalidSignature, ValueError, TypeError):
+    except InvalidSignature, ValueError, TypeError:
         return False
     return True

@@ -96,7 +96,7 @@ class ChunkScrubber:
             fields = json.loads((self._directory / FILE).read_bytes())
             damaged = tuple(prefix for prefix in map(int, fields["damaged"]) if 0 <= prefix < 1 << 64)
             return ScrubProgress(int(fields["due_s"]), int(fields["segment"]), damaged)
-        except (OSError, ValueError, KeyError, TypeError, OverflowError):
+        except OSError, ValueError, KeyError, TypeError, OverflowError:
             return None
 
     async def _save(self, progress: ScrubProgress) -> None:

@@ -47,5 +47,5 @@ def receive(channel: socket.socket) -> tuple[Message, dict[str, int]]:
         message, names = json.loads(data)
         numbers = [number for _, _, part in attached for number in memoryview(part).cast("i")]
         return dict(message), dict(zip(names, numbers, strict=True))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return {}, {}

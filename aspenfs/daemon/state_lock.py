@@ -150,7 +150,7 @@ def holder_pid(directory: StateDirectory) -> int | None:
     """Returns the pid in `daemon.pid`, or None. After a kill, that process may no longer exist."""
     try:
         return int(directory.pid.read_text(encoding="ascii"))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
 
 
@@ -171,7 +171,7 @@ def is_dying(pid: int) -> bool:
         # The state follows the command's name, which is in parentheses and may contain some.
         state = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
         return state == b"Z" and len(os.listdir(f"/proc/{pid}/task")) > 1
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

@@ -64,7 +64,7 @@ class LockChange:
         """
         return self._change(table)
 
-    def on_failure(self, error: errors.AspenError) -> "LockChange | None":
+    def on_failure(self, error: errors.AspenError) -> LockChange | None:
         """Returns the change to queue instead, if any, after a commit that failed or whose outcome is
         unknown.
         """

@@ -12,26 +12,24 @@ import os
 import pwd
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.host.local_user import LocalUser
 
 DIRECTORY_VARIABLE: Final = "ASPEN_ACCOUNTS_DIR"
 
-_Entry = TypeVar("_Entry", pwd.struct_passwd, grp.struct_group)
 
-
-class _AccountFile(Generic[_Entry]):
+class _AccountFile[Entry: (pwd.struct_passwd, grp.struct_group)]:
     """Follows a file in the format of passwd(5) or group(5). Threads may share it."""
 
-    def __init__(self, name: str, parse: Callable[[list[str]], _Entry]) -> None:
+    def __init__(self, name: str, parse: Callable[[list[str]], Entry]) -> None:
         self._name = name
-        self._parse: Callable[[list[str]], _Entry] = parse
+        self._parse: Callable[[list[str]], Entry] = parse
         # Caches the file: the version that was read (path, inode, ctime, size), and its entries.
-        self._cached: tuple[object, dict[str | int, _Entry]] = None, {}
+        self._cached: tuple[object, dict[str | int, Entry]] = None, {}
 
-    def index(self) -> dict[str | int, _Entry]:
+    def index(self) -> dict[str | int, Entry]:
         """Returns the entries by name and by number. Raises InvalidArgument if the file was never readable.
 
         While it is missing or empty, the last entries stay: a user without a name would escape the rules
@@ -53,8 +51,8 @@ class _AccountFile(Generic[_Entry]):
             )
         return self._cached[1]
 
-    def _read(self, path: str) -> dict[str | int, _Entry]:
-        entries: dict[str | int, _Entry] = {}
+    def _read(self, path: str) -> dict[str | int, Entry]:
+        entries: dict[str | int, Entry] = {}
         with open(path, "rb") as file:
             for line in map(bytes.strip, file):
                 if not line.startswith((b"#", b"+", b"-")):  # a comment, or a reference to NIS
@@ -135,7 +133,7 @@ def _entry_and_gids(user: str) -> tuple[pwd.struct_passwd, list[int]] | None:
     try:
         entry = getpwuid(int(user)) if user.isdecimal() else getpwnam(user)
         return entry, getgrouplist(entry.pw_name, entry.pw_gid)
-    except (KeyError, ValueError, OverflowError, OSError):
+    except KeyError, ValueError, OverflowError, OSError:
         return None
 
 
@@ -163,14 +161,14 @@ def user_name(uid: int) -> str:
     """Returns this host's name for a uid, or ""."""
     try:
         return getpwuid(uid).pw_name
-    except (KeyError, OverflowError, OSError):
+    except KeyError, OverflowError, OSError:
         return ""
 
 
 def has_group(name: str) -> bool:
     try:
         getgrnam(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         return False
     return True
 
@@ -190,7 +188,7 @@ def supplementary_members(gid: int) -> list[pwd.struct_passwd]:
     """Returns the members of a group that have another primary group."""
     try:
         names = getgrgid(gid).gr_mem
-    except (KeyError, OverflowError, OSError):
+    except KeyError, OverflowError, OSError:
         return []
     members = []
     for name in names:
@@ -203,7 +201,7 @@ def group_members(group: str) -> list[tuple[int, int]]:
     """Returns the uid and primary gid of all members of the group with this name or gid."""
     try:
         gid = int(group) if group.isdecimal() else getgrnam(group).gr_gid
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         return []
     primary = [(uid, gid) for uid in uids_with_gid(gid)]
     return primary + [(member.pw_uid, member.pw_gid) for member in supplementary_members(gid)]

@@ -8,11 +8,10 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 BUDGET_S: Final = 2.0
 
-T = TypeVar("T")
 _too_slow: Final = deque[int](maxlen=256)  # hashes of texts that are not tried again
 
 
@@ -27,7 +26,7 @@ class CpuBudget:
         self._whole_s = self._left_s = seconds
         self._is_running = False
 
-    def run(self, text: str, work: Callable[[], T]) -> T | None:
+    def run[T](self, text: str, work: Callable[[], T]) -> T | None:
         """Returns the result of `work`, which processes `text`; None if time or memory ran out, or a lexer
         failed.
         """

@@ -115,7 +115,7 @@ def read_log_id(directory: Path) -> bytes | None:
     path = directory / LOG_ID_FILE
     try:
         text = path.read_bytes()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     try:
         log_id = bytes.fromhex(text.decode("ascii"))
@@ -201,7 +201,7 @@ def _read_incarnations(directory: Path) -> tuple[int, list[int]]:
             number = fields["incarnation"]
     except FileNotFoundError:
         return 0, []
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         pass
     nonces_fit = all(nonce < 1 << 8 * NONCE_BYTES for nonce in nonces)
     if type(number) is not int or not 0 < number <= INCARNATION_MAX or len(nonces) > number or not nonces_fit:

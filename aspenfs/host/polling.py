@@ -47,7 +47,7 @@ async def wait_idle() -> None:
         await poller.wait_idle()
 
 
-def current_poller() -> "Poller | None":
+def current_poller() -> Poller | None:
     """Returns the running loop's poller, which the first call installs.
 
     Returns None if this loop lacks the internals that a poller needs.

@@ -10,7 +10,6 @@ import os
 import select
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
@@ -85,7 +84,7 @@ class Supervisor:
                 process.returncode = exited.code
                 yield exited
             if exited:
-                _reap(exited.pid)
+                os.waitpid(exited.pid, 0)
             if self._line in ready:
                 yield LineReady()
             if left_ms == 0:
@@ -96,33 +95,15 @@ class Supervisor:
 
         def living() -> list[int]:
             while (exited := _next_exit()) and exited.pid not in self._running:
-                _reap(exited.pid)
+                os.waitpid(exited.pid, 0)
             return descendants.find()
 
         descendants.end(grace_s, living=living)
 
 
-if sys.platform == "linux":
-
-    def _next_exit() -> Exited | None:
-        """Returns a child that has ended, without reaping it, or None."""
-        with suppress(ChildProcessError):
-            if child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-                return Exited(child.si_pid, child.si_status * (1 if child.si_code == os.CLD_EXITED else -1))
-        return None
-
-    def _reap(pid: int) -> None:
-        os.waitpid(pid, 0)
-
-else:  # for the portable `aspen`; Python has waitid(2) on macOS only from 3.13 on
-
-    def _next_exit() -> Exited | None:
-        """Reaps and returns a child that has ended, or returns None."""
-        with suppress(ChildProcessError):
-            pid, status = os.waitpid(-1, os.WNOHANG)
-            if pid:
-                return Exited(pid, os.waitstatus_to_exitcode(status))
-        return None
-
-    def _reap(pid: int) -> None:
-        """Does nothing, since `_next_exit` has reaped the child."""
+def _next_exit() -> Exited | None:
+    """Returns a child that has ended, without reaping it, or None."""
+    with suppress(ChildProcessError):
+        if child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            return Exited(child.si_pid, child.si_status * (1 if child.si_code == os.CLD_EXITED else -1))
+    return None

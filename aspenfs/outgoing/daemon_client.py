@@ -85,7 +85,7 @@ async def request(
         raise errors.PeerUnreachable(f"{url.authority}: {error.__cause__ or error}") from None
     except h11.RemoteProtocolError:  # the texts of these errors may quote a header
         raise errors.PeerUnreachable(f"{url.authority} did not send a valid HTTP response") from None
-    except (h11.LocalProtocolError, UnicodeError):
+    except h11.LocalProtocolError, UnicodeError:
         raise errors.PeerUnreachable(f"the request to {url.authority} is not valid HTTP") from None
 
 

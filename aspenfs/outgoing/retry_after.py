@@ -13,5 +13,5 @@ def retry_after_s(text: str, now_s: float, default_s: float = 0.0) -> float:
         return float(text)
     try:
         return max(0.0, calendar.timegm(email.utils.parsedate_to_datetime(text).utctimetuple()) - now_s)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return default_s

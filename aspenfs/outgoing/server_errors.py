@@ -13,7 +13,7 @@ def error_text(body: bytes, secrets: Iterable[str] = ()) -> str:
     """Returns the error in a JSON object as `quoted` does, or "". Nothing else of the body is revealed."""
     try:
         values = list(map(json.loads(body).get, _FIELDS))
-    except (ValueError, RecursionError, AttributeError):
+    except ValueError, RecursionError, AttributeError:
         return ""
     texts = (text for value in values for text in (value if isinstance(value, list) else [value]))
     return quoted("; ".join(dict.fromkeys(text for text in texts if text and isinstance(text, str))), secrets)

@@ -67,7 +67,7 @@ class SimFile:
 
     __slots__ = ("_disk", "closed", "epoch", "inode")
 
-    def __init__(self, disk: "SimDisk", inode: SimInode, epoch: int) -> None:
+    def __init__(self, disk: SimDisk, inode: SimInode, epoch: int) -> None:
         self._disk = disk
         self.inode = inode
         self.epoch = epoch

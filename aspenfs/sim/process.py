@@ -217,7 +217,7 @@ class SimProcess(Consensus):
             self.world.down(self.node, self.machine.power)
         except StorageError as error:
             self._stops(error)
-        except (Violation, AssertionError):
+        except Violation, AssertionError:
             raise
         except AspenError as error:
             raise Violation("refused", f"node {self.node} refuses what was sent or done: {error}") from error

@@ -78,7 +78,7 @@ class RandomStreams:
         # A str seeds through SHA-512, so it is the same in every interpreter.
         return random.Random(f"{self._seed}/{label}")
 
-    def fork(self, label: str) -> "RandomStreams":
+    def fork(self, label: str) -> RandomStreams:
         return RandomStreams(f"{self._seed}/{label}")
 
 

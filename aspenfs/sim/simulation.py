@@ -197,7 +197,7 @@ def run(
         # An assertion in the code under test, which would have stopped its node.
         result.check = "assertion"
         result.message = traceback.format_exc(limit=-8)
-    except (Exception, SimulatedCrash):
+    except Exception, SimulatedCrash:
         result.check = "exception"
         result.message = traceback.format_exc(limit=-12)
     finally:

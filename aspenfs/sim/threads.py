@@ -102,7 +102,7 @@ class SimSignal:
         while self._followers:
             self._followers.pop(0).set()
 
-    def follower(self) -> "SimSignal":
+    def follower(self) -> SimSignal:
         """Returns a signal that is set with this one, and can also be set alone."""
         if self._is_set:
             return self
@@ -116,7 +116,7 @@ class SimSignal:
         if not self._is_set:
             await _Wait(self)
 
-    def add(self, task: "SimTask") -> None:
+    def add(self, task: SimTask) -> None:
         self._waiting.append(task)
 
 

@@ -48,11 +48,11 @@ class Writer(NamedTuple):
 
     @classmethod
     @lru_cache(_WRITERS_KEPT)
-    def of_process(cls, uid: int, login_uid: int | None) -> "Writer":
+    def of_process(cls, uid: int, login_uid: int | None) -> Writer:
         return cls(uid, None if login_uid == uid else login_uid)
 
     @classmethod
-    def of_fields(cls, fields: Any) -> "Writer":
+    def of_fields(cls, fields: Any) -> Writer:
         """Names a stored array, and ignores the fields that a later release has added."""
         return cls(*fields[: len(cls._fields)])
 

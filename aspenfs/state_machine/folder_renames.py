@@ -25,7 +25,7 @@ class FolderRename(NamedTuple):
     new: bytes
 
     @classmethod
-    def unpacked(cls, value: bytes) -> "FolderRename":
+    def unpacked(cls, value: bytes) -> FolderRename:
         return cls(*msgpack.unpackb(value))
 
     def declaration(self) -> Operation:

@@ -57,7 +57,7 @@ class _Folder(NamedTuple):
     path: bytes  # empty for the top, and otherwise with a final slash
 
     @classmethod
-    def around(cls, key: bytes) -> "_Folder | None":
+    def around(cls, key: bytes) -> _Folder | None:
         """Returns the folder that has a row as a value or as its own marker; None for rows of other kinds."""
         if key[:2] in (keys.KEYS, keys.FOLDERS):
             values = keys.KEYS
@@ -78,10 +78,10 @@ class _Folder(NamedTuple):
         return _ROWS + self.values + self.path
 
     @property
-    def parent(self) -> "_Folder":
+    def parent(self) -> _Folder:
         return _Folder(self.values, self.markers, self.path[: self.path.rfind(b"/", 0, -1) + 1])
 
-    def with_ancestors(self) -> Iterator["_Folder"]:
+    def with_ancestors(self) -> Iterator[_Folder]:
         """Yields this folder and those above it, except the top."""
         folder = self
         while folder.path:

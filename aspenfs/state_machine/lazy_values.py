@@ -45,7 +45,7 @@ class LazyValue(bytes):
     _row_key: bytes
     _head: Record
 
-    def __new__(cls, state: Listable, row_key: bytes, head: Record) -> "LazyValue":
+    def __new__(cls, state: Listable, row_key: bytes, head: Record) -> LazyValue:
         new = super().__new__(cls)
         new._state = state
         new._row_key = row_key

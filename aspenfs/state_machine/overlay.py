@@ -59,7 +59,7 @@ class Overlay:
         self._evictions = 0  # counts them, so that `_merged` notices one
         self.bytes = 0  # estimated memory use
 
-    def copy_on(self, base: State) -> "Overlay":
+    def copy_on(self, base: State) -> Overlay:
         """Returns an overlay for reading, with what is staged now. `base` must have all that is evicted."""
         copy = Overlay(base)
         copy._staged = dict(self._staged)

@@ -22,7 +22,7 @@ class Unloaded(bytes):
 
     size: int
 
-    def __new__(cls, size: int) -> "Unloaded":
+    def __new__(cls, size: int) -> Unloaded:
         new = super().__new__(cls)
         new.size = size
         return new

@@ -59,7 +59,7 @@ class Report:
         size = sum(part.bytes for part in parts)
         await self._call.item({"entries": entries, "done": done, "bytes": size})
 
-    def show_staged(self, staged: "Report | None") -> None:
+    def show_staged(self, staged: Report | None) -> None:
         """Includes work that has not taken effect yet in the progress, until the next call."""
         self.bytes += self._staged.bytes if self._staged else 0
         self._staged = staged
@@ -152,7 +152,7 @@ def shown(tree: bytes, names: Sequence[bytes]) -> str:
 
 async def rows_below(
     rows: PagedRows, prefix: bytes, report: Report, limit: int = PAGE_ROWS
-) -> AsyncGenerator[tuple[bytes, Record], None]:
+) -> AsyncGenerator[tuple[bytes, Record]]:
     """Yields the rows whose keys begin with `prefix`, each with the rest of its key."""
     span: Span | None = prefix, prefix_end(prefix)
     while span is not None:

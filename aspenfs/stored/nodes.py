@@ -25,7 +25,7 @@ class Node:
     async def refresh(self, caller: Caller | None) -> None:
         """Runs before GETATTR is answered. It may refuse the caller, and update `attr`."""
 
-    async def find(self, name: bytes, caller: Caller | None) -> "Node":
+    async def find(self, name: bytes, caller: Caller | None) -> Node:
         """Looks up a child; `caller` is None in a listing. Raises NotFound."""
         raise errors.NotADirectory(name)
 

@@ -34,7 +34,7 @@ class Entry(NamedTuple):
 
     name: bytes
     attr: Attr
-    children: Callable[[], Iterable["Entry"]] = lambda: ()
+    children: Callable[[], Iterable[Entry]] = lambda: ()
     extents: Callable[[], Iterable[Extent]] = lambda: ()
     target: bytes = b""
     xattrs: Sequence[tuple[bytes, bytes]] = ()

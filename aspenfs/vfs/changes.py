@@ -7,7 +7,7 @@ cache is right already, and the request calls `announce` for the others.
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from aspenfs import errors
 from aspenfs.state_machine.types import Event
@@ -19,7 +19,6 @@ from aspenfs.vfs.tree import (
     Tree,
 )
 
-Result = TypeVar("Result")
 _CONDENSED_EVENTS_MIN: Final = 256  # a revision with fewer events is not worth `Tree.condensed`
 
 
@@ -75,7 +74,7 @@ class MountChanges:
             if target.appends and not target.direct_io and self.coherence.store.alone:
                 self.coherence.inode_changed(handle.inode, True)  # a client's append may have come first
 
-    async def change_names(
+    async def change_names[Result](
         self,
         tree: Tree,
         names: Sequence[tuple[int, bytes]],

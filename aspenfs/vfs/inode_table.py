@@ -4,16 +4,14 @@ The kernel needs a number for a path such as `topics/jobs`, and the same one unt
 """
 
 from collections.abc import Callable, Hashable, Mapping
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from aspenfs import errors
 
 ROOT_INO: Final = 1
 
-T = TypeVar("T")
 
-
-class InodeTable(Generic[T]):
+class InodeTable[T]:
     """Numbers a tree's files and directories from a counter, and keeps them until the kernel forgets them.
 
     Items with equal `key` share one inode, which keeps the first of them. A number is never reused. An

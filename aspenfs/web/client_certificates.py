@@ -10,7 +10,7 @@ import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Final, TypeVar
+from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -20,7 +20,6 @@ from OpenSSL import SSL
 
 from aspenfs.errors import InvalidArgument
 
-T = TypeVar("T")
 _CIPHERS: Final = b"@SECLEVEL=2:ECDH+AESGCM:ECDH+CHACHA20:ECDH+AES:DHE+AES:!aNULL:!eNULL:!aDSS:!SHA1:!AESCCM"
 _READ_BYTES: Final = 1 << 16
 
@@ -65,7 +64,7 @@ class RequestingContext:
         except (ValueError, TypeError, UnsupportedAlgorithm, SSL.Error) as error:
             raise InvalidArgument(f"the server's certificate or key cannot be used: {error}") from None
 
-    def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, **_: object) -> "RequestingSession":
+    def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, **_: object) -> RequestingSession:
         return RequestingSession(SSL.Connection(self._context), incoming, outgoing)
 
 
@@ -127,7 +126,7 @@ class RequestingSession:
     def unwrap(self) -> None:
         self._call(self._connection.shutdown)
 
-    def _call(self, step: Callable[[], T]) -> T:
+    def _call[T](self, step: Callable[[], T]) -> T:
         """Runs one step of TLS, and moves the bytes between trio's buffers and OpenSSL's."""
         if received := self._incoming.read():
             self._connection.bio_write(received)

@@ -29,7 +29,7 @@ class StepPacer:
         self._ended_s = 0.0
 
     @types.coroutine
-    def run(self, coroutine: Coroutine[Any, Any, None]) -> Generator[Any, Any, None]:
+    def run(self, coroutine: Coroutine[Any, Any, None]) -> Generator[Any, Any]:
         """Awaits `coroutine`, letting the event loop iterate between each of its steps and any other paced
         step.
         """

@@ -52,7 +52,7 @@ class HttpServer:
 
     def __init__(
         self,
-        routes: Callable[[], Sequence["BaseRoute"]],
+        routes: Callable[[], Sequence[BaseRoute]],
         connections_max: int = HTTP_CONNECTIONS_MAX,
         wants_certificates: Callable[[], Awaitable[bool]] | None = None,
         late_writes: LateWrites | None = None,
@@ -219,7 +219,7 @@ class HttpServer:
                     await certificate.requesting_context() if is_wanted else certificate.context
                 )
             await (self._worker or await self._load()).serve(client, connections)
-        except (trio.BrokenResourceError, trio.ClosedResourceError, OSError):
+        except trio.BrokenResourceError, trio.ClosedResourceError, OSError:
             pass  # the client went away
         except Exception:
             log.exception("http: a connection failed")
@@ -227,7 +227,7 @@ class HttpServer:
             client.abort()
             connections.release(client)
 
-    async def _load(self) -> "Worker":
+    async def _load(self) -> Worker:
         """Returns the worker, which the first connection imports and builds."""
         async with self._loading:
             if self._worker is None:

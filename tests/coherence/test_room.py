@@ -41,7 +41,7 @@ async def fill(file: OpenFile, size: int, count: int, offset: int = 0) -> int:
     for _ in range(count):
         try:
             offset += await file.write(offset, b"x" * size, False)
-        except (errors.QuotaExceeded, errors.NoSpace):
+        except errors.QuotaExceeded, errors.NoSpace:
             continue
     await file.flush()
     return offset

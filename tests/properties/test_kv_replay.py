@@ -88,7 +88,7 @@ def test_damaged_commands_are_refused_or_evaluate(command: Command, data: st.Dat
         entry[data.draw(st.integers(0, len(entry) - 1))] = data.draw(st.integers(0, 255))
     try:
         commands.decode(bytes(entry))
-    except (errors.InvalidArgument, errors.NotSupported):
+    except errors.InvalidArgument, errors.NotSupported:
         return
     replayed([bytes(entry)])
 

@@ -2,18 +2,15 @@
 
 from collections.abc import Awaitable, Callable
 from functools import wraps
-from typing import ParamSpec
 
 import trio
 
 from tests.support.waiting import DEADLINE_S
 
-P = ParamSpec("P")
-
 TEST_DEADLINE_S = 4 * DEADLINE_S  # longer than a single wait, whose failure says more about the cause
 
 
-def in_trio(test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
+def in_trio[**P](test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
     """Makes an async test one that pytest can call. It fails if it runs longer than `TEST_DEADLINE_S`."""
 
     @wraps(test)

@@ -100,7 +100,7 @@ async def relay(port: int, target: str, delay_s: float) -> None:
             ):
                 nursery.start_soon(one_way, near, far, nursery.cancel_scope)
                 nursery.start_soon(one_way, far, near, nursery.cancel_scope)
-        except* (trio.BrokenResourceError, OSError):
+        except* trio.BrokenResourceError, OSError:
             pass  # an end has gone
 
     await trio.serve_tcp(serve, port, host="127.0.0.1")

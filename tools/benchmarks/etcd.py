@@ -150,7 +150,7 @@ async def _rate(
     async with AsyncExitStack() as stack:
         clients = await _connect(kind, addresses, count, stack)
         began, used_s = time.monotonic(), cpu_s(*servers)
-        calls = sum(await asyncio.gather(*map(repeat, range(count), clients)))
+        calls = sum(await asyncio.gather(*map(repeat, range(count), clients, strict=False)))
         return calls / (time.monotonic() - began), (cpu_s(*servers) - used_s) * 1e6 / calls
 
 

@@ -69,7 +69,7 @@ class FilledCluster:
         self.facts["state MiB"] = (first.state / "state" / "data.mdb").stat().st_blocks >> 11
         self.nodes.wait_healthy()
 
-    def mount(self, role: str) -> "Files":
+    def mount(self, role: str) -> Files:
         """Returns the files as seen from the leader's mount, or from that of the first follower."""
         leader = self.nodes.wait_leader()
         return Files(

@@ -9,9 +9,8 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-Item = TypeVar("Item")
 Samples = dict[str, dict[str, list[Any]]]  # by row and column, a value for each round
 
 
@@ -35,7 +34,7 @@ def family_mib(pid: int) -> float:
     """Returns the anonymous memory of a process and its descendants."""
     try:
         return memory_mib(pid) + sum(map(family_mib, _children(pid)))
-    except (OSError, IndexError):  # it has exited meanwhile
+    except OSError, IndexError:  # it has exited meanwhile
         return 0
 
 
@@ -49,14 +48,14 @@ def family_cpu_s(pid: int) -> float:
         return 0
 
 
-def in_turn(items: Iterable[Item], number: int) -> list[Item]:
+def in_turn[Item](items: Iterable[Item], number: int) -> list[Item]:
     """Returns the order of the items in round `number`: each round begins with the next one."""
     order = list(items)
     first = number % len(order)
     return order[first:] + order[:first]
 
 
-def interleaved(items: Iterable[Item], rounds: int) -> Iterator[tuple[int, Item]]:
+def interleaved[Item](items: Iterable[Item], rounds: int) -> Iterator[tuple[int, Item]]:
     """Yields each item in each round, with the round's number, so that a machine's noise falls on all."""
     order = list(items)
     return ((number, item) for number in range(rounds) for item in in_turn(order, number))
@@ -99,7 +98,7 @@ def print_table(title: str, rows: Mapping[Any, Mapping[str, object]]) -> None:
     lines.insert(1, ["-" * first, *("-" * (width - 1) + ":" for width in widths)])
     print()
     for name, *cells in lines:
-        print("|", " | ".join([name.ljust(first), *map(str.rjust, cells, widths)]), "|")
+        print("|", " | ".join([name.ljust(first), *map(str.rjust, cells, widths, strict=False)]), "|")
 
 
 def print_values(title: str, values: Mapping[str, object]) -> None:

@@ -88,18 +88,18 @@ class Operand:
         self._value = value
         self._number = number
 
-    def _compare(self, other: "Operand", right: Callable[..., Any], wrong: Callable[..., Any]) -> Any:
+    def _compare(self, other: Operand, right: Callable[..., Any], wrong: Callable[..., Any]) -> Any:
         operands = self._value, other._value
         return _choose(self._number, right(*operands), bool(wrong(*operands)))
 
-    def __lt__(self, other: "Operand") -> Any:
+    def __lt__(self, other: Operand) -> Any:
         return self._compare(other, operator.lt, operator.le)
 
-    def __le__(self, other: "Operand") -> Any:
+    def __le__(self, other: Operand) -> Any:
         return self._compare(other, operator.le, operator.lt)
 
-    def __gt__(self, other: "Operand") -> Any:
+    def __gt__(self, other: Operand) -> Any:
         return self._compare(other, operator.gt, operator.ge)
 
-    def __ge__(self, other: "Operand") -> Any:
+    def __ge__(self, other: Operand) -> Any:
         return self._compare(other, operator.ge, operator.gt)

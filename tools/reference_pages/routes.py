@@ -78,7 +78,7 @@ def blocks() -> Iterator[str]:
     yield "## The portable `aspen`"
     yield "These need no token. [`aspen` on a laptop](../laptop.md) shows their use."
     rows = [
-        ("`GET /aspen/aspen.pyz`", "the commands that work by login, as one file that Python 3.11 runs"),
+        ("`GET /aspen/aspen.pyz`", "the commands that work by login, as one file that Python 3.15 runs"),
         ("`GET /aspen/install.py`", "the installer, which the pasted line and `aspen self-update` run"),
     ]
     yield table(("request", "answer"), rows)

@@ -595,7 +595,7 @@ def run_on(root: Path, packages: reboots.PackagedRoots, arguments: argparse.Name
 def passes(name: str, step: Callable[..., None], *boxes: Container) -> bool:
     try:
         step(*boxes)
-    except (AssertionError, subprocess.TimeoutExpired):
+    except AssertionError, subprocess.TimeoutExpired:
         sys.excepthook(*sys.exc_info())
         for box in boxes:
             if box.is_running:

@@ -100,7 +100,7 @@ class Host:
 
         self.await_(f"healthy and unsealed, with {voters} voters", is_healthy)
 
-    def join(self, member: "Host", start: str) -> None:
+    def join(self, member: Host, start: str) -> None:
         member(re.sub(r"\bb\b", self.name, block("ticket create")))
         (member.etc / f"{self.name}.key").rename(self.etc / "unseal.key")
         (member.etc / f"{self.name}.ticket").rename(self.etc / "ticket")

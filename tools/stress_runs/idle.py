@@ -38,7 +38,7 @@ def is_answered(connection: HTTPConnection) -> bool:
     try:
         connection.request("GET", "/v1/sys/seal-status")
         return bool(connection.getresponse().read())
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False
 
 

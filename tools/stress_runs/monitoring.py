@@ -76,7 +76,7 @@ def unanswered_queries(program: Path, node: Mount, addresses: dict[str, str]) ->
             try:
                 left[query] = request(own, f"/api/v1/query?{urlencode({'query': query})}")
                 results = json.loads(left[query])["data"]["result"]
-            except (ConnectionError, ValueError, KeyError):  # it is starting, or the query is wrong
+            except ConnectionError, ValueError, KeyError:  # it is starting, or the query is wrong
                 continue
             if any(math.isfinite(float(one["value"][1])) for one in results):
                 del left[query]

@@ -86,7 +86,7 @@ def load(path: Path | None = None) -> SavedLogins:
         return SavedLogins(saved["current"], logins)
     except FileNotFoundError:
         return SavedLogins()
-    except (ValueError, TypeError, KeyError, AttributeError):
+    except ValueError, TypeError, KeyError, AttributeError:
         raise Failure(f"{path} is damaged", advice="remove it, and run `aspen login ADDRESS`") from None
 
 

@@ -14,7 +14,7 @@ from aspenfs.access.core.policies.policy import Acl
 from aspenfs.access.core.request import JSON, NO_DATA, CallerIdentity, SecretsOperation
 
 
-def _unrecorded(decision: "Decision") -> None:
+def _unrecorded(decision: Decision) -> None:
     pass
 
 
@@ -28,7 +28,7 @@ class Subject(NamedTuple):
     identity: CallerIdentity
     acl: Acl
     is_local: bool = False
-    record: Callable[["Decision"], None] = _unrecorded
+    record: Callable[[Decision], None] = _unrecorded
 
     @property
     def id(self) -> str:

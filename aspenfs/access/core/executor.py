@@ -6,18 +6,16 @@ use no threads themselves; the daemon passes them `service/engine_work.py` as th
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Protocol
 
 
 class Executor(Protocol):
-    async def __call__(self, function: Callable[[], T], /) -> T:
+    async def __call__[T](self, function: Callable[[], T], /) -> T:
         """Runs `function`, possibly in another thread, and returns its result or raises its error."""
 
 
 @dataclass(frozen=True, slots=True)
-class KeyGeneration(Generic[T]):
+class KeyGeneration[T]:
     """Marks a function that generates a key, which an `Executor` may run at a low priority."""
 
     generate: Callable[[], T]
@@ -26,7 +24,7 @@ class KeyGeneration(Generic[T]):
         return self.generate()
 
 
-async def run_inline(function: Callable[[], T], /) -> T:
+async def run_inline[T](function: Callable[[], T], /) -> T:
     """Runs `function` in the calling task: the `Executor` for tests and wherever blocking is harmless."""
     return function()
 

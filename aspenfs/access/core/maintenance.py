@@ -26,7 +26,7 @@ ROWS_PER_STEP: Final = 200
 
 
 class SecretsMaintenance:
-    def __init__(self, core: "AccessCore") -> None:
+    def __init__(self, core: AccessCore) -> None:
         self._core = core
 
     async def take_turn(self) -> bool:

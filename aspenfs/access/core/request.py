@@ -51,7 +51,7 @@ class Person:
     is_linked: bool = False
     is_named: bool = False
     is_disabled: bool = False
-    limit: "Person | None" = None
+    limit: Person | None = None
 
     def name_for(self, own: str) -> str:
         """Returns the name of a caller whose token or rule has the name `own`, which may be empty.

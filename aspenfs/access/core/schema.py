@@ -36,7 +36,7 @@ class Fields:
         self.unsupported = {name: value for name, value in others.items() if name not in self.nested}
         self.taken = frozenset(taken.split()) - others.keys()
 
-    def __or__(self, other: "Fields") -> "Fields":
+    def __or__(self, other: Fields) -> Fields:
         inherited = {
             name: value for name, value in (self.unsupported | self.nested).items() if name not in other
         }

@@ -9,13 +9,12 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
 from aspenfs.access.core.executor import KeyGeneration
 
-T = TypeVar("T")
 # This gives a key a tenth of a busy core. With the greatest step, 19, one key could take minutes there.
 NICENESS_STEP: Final = 10
 _KEY_THREADS_MAX: Final = 40  # as in trio's own pool, which the keys leave to the syncs of chunks
@@ -27,13 +26,13 @@ class EngineWork:
     def __init__(self) -> None:
         self._key_threads = trio.CapacityLimiter(_KEY_THREADS_MAX)
 
-    async def __call__(self, function: Callable[[], T], /) -> T:
+    async def __call__[T](self, function: Callable[[], T], /) -> T:
         if isinstance(function, KeyGeneration):
             return await trio.to_thread.run_sync(_at_low_priority, function, limiter=self._key_threads)
         return await trio.to_thread.run_sync(function)
 
 
-def _at_low_priority(function: Callable[[], T]) -> T:
+def _at_low_priority[T](function: Callable[[], T]) -> T:
     """Runs a function in a new thread, since one of trio's pool could not get its priority back."""
     with ThreadPoolExecutor(1, "key-generation", _lower_priority) as thread:
         return thread.submit(function).result()

@@ -5,13 +5,12 @@ A password hash takes a core for tens of milliseconds, and 19 MiB.
 
 import os
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
 from aspenfs import errors
 
-T = TypeVar("T")
 THREADS_MAX: Final = 4  # and half of the cores at most: Raft and the mount need the others
 WAITING_MAX: Final = 64  # some seconds of work; well below the requests that an HTTP address serves at once
 
@@ -23,7 +22,7 @@ class LoginWork:
         self._threads = trio.CapacityLimiter(min(THREADS_MAX, len(os.sched_getaffinity(0)) // 2 or 1))
         self._admitted = 0
 
-    async def __call__(self, function: Callable[[], T], /) -> T:
+    async def __call__[T](self, function: Callable[[], T], /) -> T:
         if self._admitted >= self._threads.total_tokens + WAITING_MAX:
             raise errors.Overloaded("too many logins at once: try again in a few seconds")
         self._admitted += 1

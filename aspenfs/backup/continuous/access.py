@@ -29,7 +29,7 @@ def reworded(error: Exception) -> str:
     return str(error).replace("aspen chunks login", "aspen backup continuous --login")
 
 
-def open_bucket(address: BucketAddress, login: Login) -> "closing[S3Bucket]":
+def open_bucket(address: BucketAddress, login: Login) -> closing[S3Bucket]:
     return closing(S3Bucket(address, lambda: login, retry_window_s=ANSWER_S))
 
 

@@ -10,9 +10,9 @@ and no point needs a part that is more than a period older than itself.
 
 import calendar
 import re
-import sys
 import time
 from collections.abc import Sequence
+from compression import zstd
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -24,11 +24,6 @@ from aspenfs.errors import Corrupt, InvalidArgument
 from aspenfs.limits import BACKUP_FRAME_BYTES_MAX, BUCKET_ANSWER_BYTES_MAX
 from aspenfs.seams import Entropy
 from aspenfs.state_machine import levels
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 FORMAT: Final = 1
 POINTS: Final = "points/"

@@ -102,7 +102,7 @@ class MemberRuns:
             stream = await self._connected(assignment)
             await pipe.send(stream, "run", job)
             failure = await run.serve(stream)
-        except (EOFError, trio.BrokenResourceError):
+        except EOFError, trio.BrokenResourceError:
             await self.stop()
             raise errors.Unavailable(
                 "the upload process has exited; daemon.log or the kernel's log may have the cause"
@@ -260,7 +260,7 @@ class _Run:
         content = None
         try:
             content = self._node.chunk_store.read(digest)
-        except (errors.NotFound, errors.Corrupt):
+        except errors.NotFound, errors.Corrupt:
             with suppress(errors.Unavailable):
                 content = await self._fetch(digest, ahead)
         self._needed_above = digest  # the child reads them in ascending order

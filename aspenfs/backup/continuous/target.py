@@ -99,7 +99,7 @@ async def _refuse_hidden_versions(bucket: S3Bucket) -> None:
 
     try:
         versions = await bucket.versions("", until=is_content)
-    except (errors.NotSupported, errors.BucketError):  # writing needs no such listing; `read_back` warns
+    except errors.NotSupported, errors.BucketError:  # writing needs no such listing; `read_back` warns
         return
     if hidden := next(filter(is_content, versions), None):
         raise errors.BucketRefused(

@@ -104,7 +104,7 @@ def _read(directory: Path) -> dict[str, Login]:
         return {mark: dict(login) for mark, login in json.loads(path.read_bytes()).items()}
     except FileNotFoundError:
         return {}
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         raise errors.BucketRefused(f"{path} is unreadable; delete it and run `aspen chunks login`") from None
 
 

@@ -36,7 +36,7 @@ async def read_marker(bucket: Bucket) -> OwnerMarker | None:
         return OwnerMarker(*(str(fields[name])[:64] for name in OwnerMarker._fields))
     except errors.NotFound:
         return None
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         raise errors.BucketRefused(f"{bucket.url}/{MARKER} was not written by aspenfs; {_ANOTHER}") from None
 
 

@@ -5,11 +5,10 @@ Every implementation passes `tests/chunks/bucket/test_port.py`.
 
 import re
 from collections.abc import Callable
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from aspenfs import errors
 
-T = TypeVar("T")
 Read = Callable[[int], bytes]  # blocks, and returns exactly so many further bytes
 Rename = Callable[[bytes | bytearray], tuple[str, bytearray]]  # returns a new name and content, in any thread
 
@@ -108,7 +107,7 @@ class Bucket(Protocol):
         Raises NotFound, or OutOfRange if the object is too short.
         """
 
-    async def stream(self, name: str, offset: int, length: int, consume: Callable[[Read], T]) -> T:
+    async def stream[T](self, name: str, offset: int, length: int, consume: Callable[[Read], T]) -> T:
         """Reads a range like `get`, but passes `consume` a function to read it in pieces. Returns its result.
 
         `consume` may run in any thread. It starts again with each retry, so it must have no side effects.

@@ -17,7 +17,7 @@ import traceback
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -35,7 +35,6 @@ from aspenfs.limits import (
 if TYPE_CHECKING:
     from aspenfs.chunks.bucket.s3_requests import S3Requests
 
-T = TypeVar("T")
 _VersionsPage = tuple[Sequence[ObjectVersion], Mapping[str, str]]
 
 _FIRST_PAUSE_S: Final = 0.1
@@ -108,7 +107,7 @@ class S3Bucket:
         del data
         is_retry = False
 
-        def send(s3: "S3Requests") -> None:
+        def send(s3: S3Requests) -> None:
             nonlocal name, is_retry
             if is_retry and rename is not None:
                 name, held[0] = rename(held[0])
@@ -135,7 +134,7 @@ class S3Bucket:
             lambda s3: s3.get(name, offset, length, download.advance), self._others, download
         )
 
-    async def stream(self, name: str, offset: int, length: int, consume: Callable[[Read], T]) -> T:
+    async def stream[T](self, name: str, offset: int, length: int, consume: Callable[[Read], T]) -> T:
         download = _Transfer(length, self._retry_window_s)
         return await self._request(
             lambda s3: s3.stream(name, offset, length, consume, download.advance), self._others, download
@@ -168,7 +167,7 @@ class S3Bucket:
         store has no such listing.
         """
 
-        def page_at(marker: Mapping[str, str], s3: "S3Requests") -> _VersionsPage:
+        def page_at(marker: Mapping[str, str], s3: S3Requests) -> _VersionsPage:
             return s3.versions(prefix, marker)
 
         versions: list[ObjectVersion] = []
@@ -192,9 +191,9 @@ class S3Bucket:
         if client is not None:
             client.close()
 
-    async def _request(
+    async def _request[T](
         self,
-        send: Callable[["S3Requests"], T],
+        send: Callable[[S3Requests], T],
         limiter: trio.CapacityLimiter,
         transfer: _Transfer | None = None,
     ) -> T:
@@ -232,7 +231,7 @@ class S3Bucket:
                 pause_s = min(2 * pause_s, _PAUSE_S_MAX)
         raise failure
 
-    def _attempt(self, send: Callable[["S3Requests"], T]) -> T:
+    def _attempt[T](self, send: Callable[[S3Requests], T]) -> T:
         """Makes one attempt, in a worker thread. After an error it clears the frames, which hold the data."""
         try:
             return self._send(send)
@@ -240,7 +239,7 @@ class S3Bucket:
             _clear_frames(error)
             raise
 
-    def _send(self, send: Callable[["S3Requests"], T]) -> T:
+    def _send[T](self, send: Callable[[S3Requests], T]) -> T:
         """Sends a request. If it is refused and the credentials have changed since, sends it once more."""
         client = self._connected()
         used = client.credentials()
@@ -254,7 +253,7 @@ class S3Bucket:
                 raise
         return send(client)
 
-    def _connected(self) -> "S3Requests":
+    def _connected(self) -> S3Requests:
         """Returns the client, creating a new one if needed. Runs in a worker thread."""
         with self._making:
             client = self._client

@@ -65,7 +65,7 @@ class ChunkSettings:
     def next_id(self) -> int:
         return max(self.places, default=LOCAL) + 1
 
-    def with_place(self, place: BucketPlace) -> "ChunkSettings":
+    def with_place(self, place: BucketPlace) -> ChunkSettings:
         return replace(self, places={**self.places, place.id: place})
 
 

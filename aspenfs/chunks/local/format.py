@@ -182,7 +182,7 @@ class SegmentTable:
         return zip(self._prefixes, self._offsets, self._lengths, strict=False)
 
     def tombstones(self) -> Iterator[Tombstone]:
-        return map(Tombstone, *self._dead)
+        return map(Tombstone, *self._dead, strict=False)
 
     def counts(self) -> tuple[int, int]:
         """Returns the number of chunks and the number of tombstones."""
@@ -198,7 +198,7 @@ class SegmentTable:
         return body + crc32c(body).to_bytes(4, "little")
 
     @classmethod
-    def decode(cls, data: bytes, segment: int) -> "SegmentTable | None":
+    def decode(cls, data: bytes, segment: int) -> SegmentTable | None:
         """Decodes a table file. Returns None unless it is complete, intact, in this format, and for
         `segment`.
         """
@@ -231,7 +231,7 @@ class SegmentTable:
         return table
 
 
-def _column_bytes(column: "array[int]") -> bytes:
+def _column_bytes(column: array[int]) -> bytes:
     if sys.byteorder == "big":
         column = column[:]
         column.byteswap()

@@ -200,7 +200,7 @@ class ObjectCatalog:
         consume = partial(fmt.open_chunks, key, wanted)
         try:
             chunks = await bucket.stream(rows.name_of(first.object), first.offset, size, consume)
-        except (errors.NotFound, errors.OutOfRange):
+        except errors.NotFound, errors.OutOfRange:
             return {}
         self.downloads += 1
         self.downloaded_bytes += size
@@ -215,7 +215,7 @@ class _Pages:
         self._start = prefix
         self._end = prefix_end(prefix)
 
-    def __aiter__(self) -> "_Pages":
+    def __aiter__(self) -> _Pages:
         return self
 
     async def __anext__(self) -> Page:

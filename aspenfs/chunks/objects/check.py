@@ -112,7 +112,7 @@ class ObjectCheck:
             return residents.keys() - await self._catalog.read(residents)
         try:
             await self._catalog.buckets.bucket(manifest.place).get(manifest.name, manifest.size - 1, 1)
-        except (errors.NotFound, errors.OutOfRange):
+        except errors.NotFound, errors.OutOfRange:
             return set(residents)
         return set()
 

@@ -55,11 +55,11 @@ class Manifest(NamedTuple):
     table: bytes
 
     @classmethod
-    def of_chunks(cls, place: int, object_id: bytes, chunks: Iterable[tuple[bytes, bytes]]) -> "Manifest":
+    def of_chunks(cls, place: int, object_id: bytes, chunks: Iterable[tuple[bytes, bytes]]) -> Manifest:
         return cls(place, object_id, b"".join(ENTRY.pack(digest, len(data)) for digest, data in chunks))
 
     @classmethod
-    def of_row(cls, key: bytes, row: Record) -> "Manifest":
+    def of_row(cls, key: bytes, row: Record) -> Manifest:
         return cls(int.from_bytes(key[len(MANIFESTS) : -ID_BYTES], "big"), key[-ID_BYTES:], row.value)
 
     @property

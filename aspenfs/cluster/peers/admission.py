@@ -175,7 +175,7 @@ class JoinServer:
         self._under_way += 1
         try:
             admitted = await self._admit(self._candidate(payload))
-        except (errors.TicketUnknown, errors.TicketUsed, ProtocolError):
+        except errors.TicketUnknown, errors.TicketUsed, ProtocolError:
             self._failures.note(host)
             raise
         finally:

@@ -192,7 +192,7 @@ def name_of(certificate: x509.Certificate) -> NodeName | None:
     """Returns the node that a certificate names, or None if it is not a node's certificate."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         return None
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
     return parse_uri(uris[0]) if len(uris) == 1 else None
@@ -203,7 +203,7 @@ def issued_by(certificate: x509.Certificate, bundle: Iterable[x509.Certificate])
     for authority in bundle:
         try:
             certificate.verify_directly_issued_by(authority)
-        except (InvalidSignature, ValueError, TypeError):
+        except InvalidSignature, ValueError, TypeError:
             continue
         return authority
     return None

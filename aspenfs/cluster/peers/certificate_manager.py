@@ -32,7 +32,7 @@ import contextlib
 import logging
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgpack
 import trio
@@ -61,7 +61,6 @@ RENEW = "ca.renew"
 KEYS = "ca.keys"
 STATE = "ca.state"
 
-T = TypeVar("T")
 
 _chance = random.Random()  # a private generator, so that a global seed cannot make nodes act in step
 
@@ -270,7 +269,7 @@ class CertificateManager:
             try:
                 async for _ in self._store.watch(ROW_KEY, ROW_KEY + b"\0"):
                     self.stir()
-            except (errors.Lagged, errors.Compacted):
+            except errors.Lagged, errors.Compacted:
                 self.stir()
 
     async def _reconcile_locked(self) -> None:
@@ -385,7 +384,7 @@ class CertificateManager:
         self._authorities = credentials.authorities(self._directory)
         self._network.set_credentials(installed)
 
-    async def _ask_voters(self, kind: str, body: Any, read: Callable[[Any], T]) -> T:
+    async def _ask_voters[T](self, kind: str, body: Any, read: Callable[[Any], T]) -> T:
         """Asks one voter after another, and returns `read(answer)` of the first for which that succeeds."""
         failure: AspenError = errors.PeerUnreachable("no voter is connected")
         for peer in self._voters():

@@ -12,7 +12,7 @@ any step the same call continues with the same key and log id, and the cluster r
 
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 from cryptography import x509
@@ -36,8 +36,6 @@ from aspenfs.limits import (
 )
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine import levels
-
-T = TypeVar("T")
 
 _NS_PER_S = 1_000_000_000
 _HERE = "this host"
@@ -182,7 +180,7 @@ async def _request_admission(
     )
 
 
-async def _exchange_over_tls(
+async def _exchange_over_tls[T](
     address: PeerAddress,
     bundle: Sequence[x509.Certificate],
     ask: Callable[[TlsStream], Awaitable[T]],

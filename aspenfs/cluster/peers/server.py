@@ -80,10 +80,10 @@ class ServerOwner(Protocol):
 
     def welcome(self) -> PeerWelcome: ...
 
-    def incoming_opened(self, channel: "IncomingChannel") -> None:
+    def incoming_opened(self, channel: IncomingChannel) -> None:
         """Called when a member has connected; `incoming_closed` follows when that connection ends."""
 
-    def incoming_closed(self, channel: "IncomingChannel") -> None: ...
+    def incoming_closed(self, channel: IncomingChannel) -> None: ...
 
     def needs_connection(self, hello: PeerHello) -> bool:
         """Whether this node's link to the sender of `hello`, of the same kind, needs a connection."""

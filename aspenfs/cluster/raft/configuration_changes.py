@@ -65,7 +65,7 @@ class ConfigurationChange(NamedTuple):
         return packed
 
     @classmethod
-    def decode(cls, data: bytes) -> "ConfigurationChange":
+    def decode(cls, data: bytes) -> ConfigurationChange:
         """Decodes a change from untrusted bytes. Raises InvalidArgument if they are malformed."""
         try:
             value = msgpack.unpackb(
@@ -165,7 +165,7 @@ class Changer:
         self._make_progress = make_progress
 
     @classmethod
-    def of(cls, members: ProgressTracker) -> "Changer":
+    def of(cls, members: ProgressTracker) -> Changer:
         return cls(members.configuration, members.progress, members.new_progress)
 
     def apply(self, change: ConfigurationChange) -> ChangeResult:

@@ -74,7 +74,7 @@ def may_be_cut_off(path: str) -> bool:
     try:
         with open(path, "rb") as file:
             return PageWalker(file.fileno()).may_be_cut_off()
-    except (DamagedPage, OSError):
+    except DamagedPage, OSError:
         return True
 
 
@@ -83,7 +83,7 @@ def entry_count(path: str) -> int:
     try:
         with open(path, "rb") as file:
             return PageWalker(file.fileno()).entry_count()
-    except (DamagedPage, OSError):
+    except DamagedPage, OSError:
         return 0
 
 

@@ -64,7 +64,7 @@ class Checksums:
         self.complete = complete
         self.found: Callable[[Corrupt], object] = _nobody  # gets each damaged row that was read
 
-    def completed(self) -> "Checksums":
+    def completed(self) -> Checksums:
         """Returns a copy that requires checksums, for readers that began after all values had got them."""
         seals = Checksums(self._path, used=True, complete=True)
         seals.found = self.found

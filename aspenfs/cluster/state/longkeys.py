@@ -20,7 +20,7 @@ ids cannot collide. Ids are private to one database: state transfers and digests
 """
 
 from collections.abc import Iterator
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import lmdb
 from crc32c import crc32c
@@ -32,8 +32,8 @@ NODE_ID_BYTES = 8
 
 LAST_NODE = b"last-node"  # in the meta database: the newest node id given out; ids are never reused
 
-Database: TypeAlias = "lmdb._Database"  # noqa: SLF001 – its only name
-Transaction: TypeAlias = "lmdb.Transaction[bytes]"
+type Database = "lmdb._Database"  # noqa: SLF001 – its only name
+type Transaction = "lmdb.Transaction[bytes]"
 Item = tuple[bytes, bytes]
 
 
@@ -205,7 +205,7 @@ def _end_below(chunk: bytes, end: bytes | None) -> bytes | None:
     return end[KEY_PART_BYTES:] if end is not None and end.startswith(chunk) else None
 
 
-def seek_before(cursor: "lmdb.Cursor[bytes]", node: bytes, end: bytes | None) -> bool:
+def seek_before(cursor: lmdb.Cursor[bytes], node: bytes, end: bytes | None) -> bool:
     """Moves the cursor to the last entry of `node` with keys below `end`. Returns False if there is none."""
     if end is None:
         # Find the first entry of the next node, and step back. For the root, `node` is empty.

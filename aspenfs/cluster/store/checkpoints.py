@@ -130,7 +130,7 @@ class Checkpoints:
         except trio.RunFinishedError:
             pin.end()
 
-    def _take(self, pin: "_Pin") -> None:
+    def _take(self, pin: _Pin) -> None:
         """Queues a pin for `run`, in place of the earlier ones."""
         if not self._running:
             pin.end()
@@ -151,7 +151,7 @@ class Checkpoints:
 
     # --- walking ---
 
-    async def _walk(self, pin: "_Pin") -> None:
+    async def _walk(self, pin: _Pin) -> None:
         self._walked = pin
         generation = self._generation
         try:
@@ -178,7 +178,7 @@ class Checkpoints:
         for callback in self.digested:
             callback(digest)
 
-    async def _enforce_bounds(self, pin: "_Pin") -> None:
+    async def _enforce_bounds(self, pin: _Pin) -> None:
         """Hurries or aborts the walk of `pin` when it costs too much space or time, until cancelled."""
         try:
             while True:

@@ -415,7 +415,7 @@ class DivergenceDetector:
                     answer = await self._peers.request(leader, COMPARE, body, timeout_s=_COMPARE_S)
                 else:
                     raise errors.NoQuorum("there is no leader now: see `aspen status` for the cause")
-            except (errors.NoQuorum, errors.NotLeader, errors.PeerUnreachable):
+            except errors.NoQuorum, errors.NotLeader, errors.PeerUnreachable:
                 failures += 1
                 index = 0
                 if failures == _ATTEMPTS:

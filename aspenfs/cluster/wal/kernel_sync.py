@@ -42,7 +42,7 @@ class KernelSync:
         self._done: Done  # of the last `start`
 
     @classmethod
-    def open(cls, directory: str | os.PathLike[str]) -> "KernelSync | None":
+    def open(cls, directory: str | os.PathLike[str]) -> KernelSync | None:
         """Returns a KernelSync, or logs why not and returns None if the kernel lacks support in
         `directory`.
         """

@@ -116,7 +116,7 @@ class Wal:
         segment_bytes: int = WAL_SEGMENT_BYTES,
         background: bool = True,
         mark_synced: bool = True,
-    ) -> "Wal":
+    ) -> Wal:
         """Opens or creates the log in `directory`, recovers it, and makes it durable up to `last_index`.
 
         Raises Corrupt when something that had been durable does not read back (nothing was changed
@@ -401,7 +401,7 @@ class Wal:
             self.mark_synced()
             return index
 
-    def begin_sync(self) -> "PendingSync | None":
+    def begin_sync(self) -> PendingSync | None:
         """Starts a sync without blocking; the caller syncs the returned `files` itself and calls `end_sync`.
 
         Returns None if there is nothing to sync. Raises SyncFailed, or Busy if a sync is under way.
@@ -417,7 +417,7 @@ class Wal:
             self._sync_lock.release()
         return pending
 
-    def end_sync(self, pending: "PendingSync", error: OSError | None) -> int:
+    def end_sync(self, pending: PendingSync, error: OSError | None) -> int:
         """Ends a sync whose files are durable or gave `error`. Returns and raises like `sync`.
 
         The caller calls `mark_synced` after it has notified the sync's waiters.
@@ -439,7 +439,7 @@ class Wal:
         """Cancels a `begin_sync` whose files were not synced."""
         self._sync_lock.release()
 
-    def _pending_sync(self) -> "PendingSync | None":
+    def _pending_sync(self) -> PendingSync | None:
         with self._lock:
             if self._dead is not None:
                 raise self._dead
@@ -457,7 +457,7 @@ class Wal:
             files.append(current.file)
         return PendingSync(files, full, target)
 
-    def _sync_ended(self, pending: "PendingSync") -> int:
+    def _sync_ended(self, pending: PendingSync) -> int:
         full = pending.full
         target = pending.target
         with self._lock:

@@ -142,7 +142,7 @@ class SegmentPool:
                     del self._retired[0]
                 if self._ready is None:
                     self._prepare()
-            except (NoSpace, StorageError):
+            except NoSpace, StorageError:
                 pass  # kept in `failure`; `take` tries again, and raises
 
     def _fail(self, error: NoSpace | StorageError) -> NoSpace | StorageError:

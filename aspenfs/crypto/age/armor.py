@@ -75,7 +75,7 @@ def _line(source: ByteStreamReader) -> bytes:
 def _decoded(line: bytes) -> bytes:
     try:
         data = base64.b64decode(line, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         data = b""
     if not data or base64.b64encode(data) != line:
         raise _malformed("expected a line of base64 data")

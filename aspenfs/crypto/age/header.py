@@ -47,7 +47,7 @@ def decode_base64(text: str, size: int | None = None) -> bytes:
     """
     try:
         data = base64.b64decode(text + "=" * (-len(text) % 4), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise malformed("malformed base64") from None
     if encode_base64(data) != text:
         raise malformed("non-canonical base64")

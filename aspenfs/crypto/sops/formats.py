@@ -56,7 +56,7 @@ def is_encrypted_as(format: str, data: bytes) -> bool:
     try:
         sheet = read_encrypted(format, data)
         is_binary = data.lstrip().startswith(b"{") and json.loads(data).keys() == {"data", METADATA}
-    except (errors.AspenError, ValueError):
+    except errors.AspenError, ValueError:
         return False
     return sheet.metadata is not None and not is_binary
 

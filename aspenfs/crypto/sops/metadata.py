@@ -61,7 +61,7 @@ class SopsMetadata:
     version: str = VERSION
 
     @classmethod
-    def of(cls, data: Mapping[str, Any]) -> "SopsMetadata":
+    def of(cls, data: Mapping[str, Any]) -> SopsMetadata:
         """Parses the `sops` section of a file. Raises InvalidArgument, naming the invalid field."""
         groups = [_group(data, "sops")] if any(data.get(kind) for kind in KINDS) else []
         if not groups:
@@ -81,7 +81,7 @@ class SopsMetadata:
         # _TEXTS gives `mac`, `modified` and `version`, in that order.
         return cls(groups, threshold, EncryptionRule.of(data), *(_text(data, name) for name in _TEXTS))
 
-    def signed(self, mac: str, modified: str) -> "SopsMetadata":
+    def signed(self, mac: str, modified: str) -> SopsMetadata:
         return replace(self, mac=mac, modified=modified)
 
     def mapping(self) -> dict[str, Any]:
@@ -138,5 +138,5 @@ def _whole(value: Any) -> int:
     """Parses `shamir_threshold`, which is a string in dotenv and INI, and a number in JSON and YAML."""
     try:
         return int(value or 0)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise errors.InvalidArgument("sops.shamir_threshold: must be an integer") from None

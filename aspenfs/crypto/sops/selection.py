@@ -37,7 +37,7 @@ class EncryptionRule:
     mac_only_encrypted: bool = False
 
     @classmethod
-    def of(cls, data: Mapping[str, Any]) -> "EncryptionRule":
+    def of(cls, data: Mapping[str, Any]) -> EncryptionRule:
         """Parses the rule in a file's metadata or in a creation rule. Raises InvalidArgument if there are
         several.
         """

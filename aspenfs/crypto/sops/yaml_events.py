@@ -63,7 +63,7 @@ def events(text: str) -> Iterator[Event]:
         line = mark.line + 1 if mark else 1
         problem = re.split(", but| '!", str(error.problem or ""))[0]  # what follows may show the text
         raise errors.InvalidArgument(f"line {line}: invalid YAML: {problem}") from None
-    except (YAMLError, ValueError, RecursionError):
+    except YAMLError, ValueError, RecursionError:
         raise errors.InvalidArgument("invalid YAML: it contains characters that are not allowed") from None
 
 

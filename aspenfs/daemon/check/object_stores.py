@@ -34,7 +34,7 @@ class ObjectsCheck:
             return {}
         lost: set[bytes] = set()
 
-        async def report(flaw: "ObjectProblem") -> None:
+        async def report(flaw: ObjectProblem) -> None:
             lost.update(flaw.lost)
             await call.item([*CheckFinding("objects", flaw.where, flaw.text, flaw.is_mended, flaw.is_mended)])
 

@@ -85,7 +85,7 @@ class ConditionList:
         return _ranked(self._starts.date([*self._observed, *self._checks()], self._node, self._name))
 
     def update(
-        self, observed: Sequence[tuple[str, str]], reports: Mapping[int, "MemberReport"]
+        self, observed: Sequence[tuple[str, str]], reports: Mapping[int, MemberReport]
     ) -> Sequence[Condition]:
         """Returns the conditions of all members, the problems first.
 

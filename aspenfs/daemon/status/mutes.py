@@ -82,7 +82,7 @@ class Mutes:
         """Returns the mutes from this node's copy of the state, so it needs no quorum."""
         try:
             rows = self._store.range(_ROWS, prefix_end(_ROWS))
-        except (errors.Corrupt, errors.Diverged):  # the status must go on working, to report that damage
+        except errors.Corrupt, errors.Diverged:  # the status must go on working, to report that damage
             return []
         members = self._members() if rows else {}
         mutes = []

@@ -447,7 +447,7 @@ async def _caller_rows(loads: dict[_Program, _Load]) -> list[dict[str, Any]]:
     ]
 
 
-def _log_row(request: _Answered, paths: "InodePaths") -> dict[str, Any]:
+def _log_row(request: _Answered, paths: InodePaths) -> dict[str, Any]:
     kind, _, _ = request.key
     group, operation = _labels(request.key)
     return {

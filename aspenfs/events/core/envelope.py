@@ -50,7 +50,7 @@ class StreamPosition(NamedTuple):
     ordinal: int = 0
 
     @classmethod
-    def after(cls, id_: str) -> "StreamPosition | None":
+    def after(cls, id_: str) -> StreamPosition | None:
         """Returns the position after an event's id or a `preceding_id`, or None if the text is neither."""
         match = re.fullmatch(r"([0-9]{1,18})\.([0-9]{1,9}|gap|end)", id_.strip())
         if match is None:
@@ -141,7 +141,7 @@ def from_envelope(
     try:
         time_ns = (datetime.fromisoformat(time) - _EPOCH) // timedelta(microseconds=1) * 1000
         return StreamEvent(kind, subject, data, int(revision), ordinal, time_ns, source, is_last=kind == GAP)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise errors.InvalidArgument(
             f"invalid event: bad time {time!r:.40} or revision {revision!r:.40}"
         ) from None

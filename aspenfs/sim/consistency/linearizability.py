@@ -148,7 +148,7 @@ class _Frame(NamedTuple):
     placed: int
     used: int
     chain: tuple[int, ...]  # calls of unknown outcome that were placed just before it
-    waiting: "deque[_Loose]"
+    waiting: deque[_Loose]
 
 
 class _Loose(NamedTuple):

@@ -31,7 +31,7 @@ class SequentialModel(Protocol):
         ignores it.
         """
 
-    def within(self, operations: Sequence[HistoryOperation]) -> "SequentialModel":
+    def within(self, operations: Sequence[HistoryOperation]) -> SequentialModel:
         """Returns a model specialized for the calls of one partition, to prune the search.
 
         It may reject states that lead to none of the observed results, and ignore calls of unknown outcome

@@ -168,7 +168,7 @@ class SimFilesMount(Mount):
         self,
         cluster: SimCluster,
         process: SimProcess,
-        hosts: Mapping[int, "SimFilesMount"],
+        hosts: Mapping[int, SimFilesMount],
         chunks: SimChunks,
         rng: random.Random,
         *,

@@ -245,7 +245,7 @@ class SimProgram:
         workload.cluster.trace(f"[{call.called}] node {host.node} calls {name}{arguments}")
         try:
             result = await act(*arguments)
-        except (errors.NotFound, errors.AlreadyExists):
+        except errors.NotFound, errors.AlreadyExists:
             result = None if name == "lookup" else False
         last = self._ahead.position
         if not host.nowsync:

@@ -98,7 +98,7 @@ class KvWorkload:
         self.stopped = True
 
     @property
-    def busy(self) -> list["SimClient"]:
+    def busy(self) -> list[SimClient]:
         return [client for client in self.clients if client.call is not None]
 
     def instant(self) -> int:

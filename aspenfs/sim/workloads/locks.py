@@ -53,7 +53,7 @@ class Claim:
     lock: Lock
     session: int  # the last under which it may be in the rows
     is_held: bool = False  # as its program believes
-    rivals: list["Claim"] = field(default_factory=list)  # all that have conflicted since the request
+    rivals: list[Claim] = field(default_factory=list)  # all that have conflicted since the request
 
 
 class LockWorkload:

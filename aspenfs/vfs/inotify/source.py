@@ -119,7 +119,7 @@ class ChangeSource(ABC):
         """Returns what an event of any keyspace has changed. The store may be newer by now."""
         return ()
 
-    def for_another_reader(self) -> "ChangeSource":
+    def for_another_reader(self) -> ChangeSource:
         """Returns a source whose `changes` take nothing from those of this one."""
         return self
 

@@ -68,5 +68,5 @@ class Journals:
             return 0
         try:
             return (await tree.lookup_by(parent, name, caller)).ino
-        except (errors.NotFound, errors.Stale, errors.AccessDenied):
+        except errors.NotFound, errors.Stale, errors.AccessDenied:
             return 0

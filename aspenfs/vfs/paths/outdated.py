@@ -8,15 +8,13 @@ its request instead, and the member checks them.
 import stat
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
-from typing import Final, TypeVar
+from typing import Final
 
 from aspenfs import errors
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.kernel.coherence import STALE
 from aspenfs.vfs.kernel.names import CACHED, OUTDATED, Entry, Name
 from aspenfs.vfs.tree import Attr, PathChanged, Step, Tree
-
-Result = TypeVar("Result")
 
 # While a request runs on a remote tree: the cached names through which its call may have come, with the
 # kernel's inode numbers. The member checks them together with the request, which saves a round trip.
@@ -86,7 +84,7 @@ class OutdatedNames:
         outdated += [entry for entry in entries if entry.state == OUTDATED]
         return outdated
 
-    async def with_cached_path(
+    async def with_cached_path[Result](
         self,
         reached: Sequence[int],
         operation: Callable[[], Awaitable[Result]],
@@ -131,7 +129,7 @@ class OutdatedNames:
         try:
             await self._coherence.before_lookup(tree, ino, name)
             return await tree.lookup(ino, name)
-        except (errors.NotFound, errors.NotADirectory, errors.Stale):
+        except errors.NotFound, errors.NotADirectory, errors.Stale:
             return None
 
 

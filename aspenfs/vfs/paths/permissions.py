@@ -234,7 +234,7 @@ class PermissionChecks:
         tree, ino = self._inodes.locate(inode)
         try:
             _, uid, gid = shown_by(self._inodes.view, await tree.getattr(ino))
-        except (errors.NotFound, errors.Stale):
+        except errors.NotFound, errors.Stale:
             return False  # the request reports it
         return self._host.callers.is_capable(caller.pid, capabilities, uid, gid) is False
 
@@ -270,7 +270,7 @@ class PermissionChecks:
             await self._coherence.before_lookup(tree, ino, last_name)
         try:
             directory = await tree.getattr(ino)
-        except (errors.NotFound, errors.Stale):
+        except errors.NotFound, errors.Stale:
             return None  # the request reports it
         if not directory.mode & stat.S_ISVTX or (child := await self._outdated.look_up(*name)) is None:
             return None

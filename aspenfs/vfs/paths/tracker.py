@@ -14,7 +14,7 @@ import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from aspenfs import errors
 from aspenfs.vfs.inodes import MountInodes
@@ -29,8 +29,6 @@ from aspenfs.vfs.records import CallRecord
 from aspenfs.vfs.tree import Caller, PathChanged, Step, Tree
 from aspenfs.vfs.values.host import ValueHost
 from aspenfs.vfs.values.whole_values import LeftToSuccessorError
-
-Result = TypeVar("Result")
 
 
 class _SavedName(NamedTuple):
@@ -93,7 +91,7 @@ class PathTracker:
             or self.permissions.may_be_outdated(inode, caller.uid)
         )
 
-    async def call(
+    async def call[Result](
         self,
         caller: Caller | None,
         operation: Callable[[], Awaitable[Result]],
@@ -154,7 +152,7 @@ class PathTracker:
             is_same_request and bool(call.looked_up) and call.is_repetition(request.names)
         )
 
-    async def _run_checked(
+    async def _run_checked[Result](
         self, request: _FinalRequest, operation: Callable[[], Awaitable[Result]]
     ) -> Result:
         """Checks and runs a request. A client has no barrier of its own: it sends the cached path with the

@@ -167,7 +167,7 @@ class WalkChecks:
         tree, ino = self._inodes.locate(directory)
         try:
             return not (await tree.getattr(ino)).nlink
-        except (errors.NotFound, errors.Stale):
+        except errors.NotFound, errors.Stale:
             return True
 
     async def check_renamed(self, name: Name, inode: int, attr: Attr, caller: Caller) -> bool:

@@ -27,15 +27,13 @@ way.
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from aspenfs.patience import is_patient
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.kernel.inodes import VALUE
 from aspenfs.vfs.tree import Attr, Invalidation
 from aspenfs.vfs.values.shared import SMALL_BYTES, UNKNOWN_SIZE, OpenValue, Shared
-
-H = TypeVar("H", bound=OpenValue)
 
 CLAIM_NS: Final = 10**9
 WAIT_NS_MAX: Final = 2 * CLAIM_NS  # one call waits no longer for all claims together
@@ -45,7 +43,7 @@ _LOOKUPS_MAX: Final = 64  # the LOOKUPs of this many threads are remembered for 
 _UNKNOWN_ACCESS: Final = 0, 0, 0  # this equals no file's, since a mode has a type
 
 
-class KernelView(Generic[H]):
+class KernelView[H: OpenValue]:
     """The open files of one inode, oldest first, and the calls that wait for their claims."""
 
     _size_min = 0  # the kernel's size is at least this

@@ -85,7 +85,7 @@ class Reader:
         return filled(ReaderRecord, (content, self.size, self._checksum, *progress, self.origin))
 
     @classmethod
-    def adopt(cls, description: tuple[Any, ...]) -> "Reader":
+    def adopt(cls, description: tuple[Any, ...]) -> Reader:
         left = decode(ReaderRecord, description)
         reader = cls(left.content, left.size, left.origin)
         reader.start = left.start

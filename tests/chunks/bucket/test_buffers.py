@@ -18,7 +18,7 @@ class Data(bytearray):
     """Can be referred to weakly."""
 
 
-async def _put(bucket: S3Bucket) -> "weakref.ref[Data]":
+async def _put(bucket: S3Bucket) -> weakref.ref[Data]:
     data = Data(1 << 20)
     with suppress(errors.BucketError):
         await bucket.put("x", data)

@@ -56,7 +56,7 @@ def proxy(store: Rclone) -> Iterator[Proxy]:
         yield made
 
 
-def opened(proxy: Proxy, login: Login = LOGIN, retry_window_s: float = 50) -> "closing[S3Bucket]":
+def opened(proxy: Proxy, login: Login = LOGIN, retry_window_s: float = 50) -> closing[S3Bucket]:
     return closing(
         S3Bucket(BucketAddress(BUCKET, "p", proxy.endpoint), lambda: login, retry_window_s=retry_window_s)
     )

@@ -21,7 +21,7 @@ FULL = ClusterProblem("the disk is full", "free some space")
 class Wires:
     """Requests between the nodes of a test, without a network. What travels is as msgpack gives it back."""
 
-    def __init__(self, node: int, others: "dict[int, Wires]") -> None:
+    def __init__(self, node: int, others: dict[int, Wires]) -> None:
         self.node, self.others = node, others
         self.handler: Callable[[Any, Any], Awaitable[Any]] | None = None
         self.heard: Mapping[int, str] = {}

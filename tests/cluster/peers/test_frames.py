@@ -157,5 +157,5 @@ def test_a_good_frame_with_bytes_changed_is_read_or_refused(data: st.DataObject)
     for decode in DECODERS:
         try:
             decode(memoryview(bytes(frame)))
-        except (errors.ProtocolError, errors.NotSupported):
+        except errors.ProtocolError, errors.NotSupported:
             continue

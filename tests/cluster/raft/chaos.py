@@ -105,7 +105,7 @@ class Chaos:
         ]
         try:
             self.cluster.propose(node.node_id, *data)
-        except (errors.NotLeader, errors.Overloaded):
+        except errors.NotLeader, errors.Overloaded:
             return
         self.proposed += len(data)
 
@@ -158,7 +158,7 @@ class Chaos:
         changes = [random.choice(kinds)(random.choice(ids)) for _ in range(random.choice((0, 1, 1, 1, 2, 3)))]
         try:
             self.cluster.change(leader.node_id, *changes, transition=random.choice(list(Transition)))
-        except (errors.NotLeader, errors.Busy, errors.InvalidArgument):
+        except errors.NotLeader, errors.Busy, errors.InvalidArgument:
             return
         for change in changes:
             if change.node not in self.cluster.nodes:
@@ -169,7 +169,7 @@ class Chaos:
         if node is not None:
             try:
                 node.raft.transfer_leader(self.random.choice(list(self.cluster.nodes)))
-            except (errors.NotLeader, errors.InvalidArgument):
+            except errors.NotLeader, errors.InvalidArgument:
                 return
 
     def sync_state(self) -> None:

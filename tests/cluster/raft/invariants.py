@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Checker:
-    def __init__(self, cluster: "Cluster") -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._leaders: dict[int, int] = {}  # term -> who leads
         self._entries: dict[
@@ -33,7 +33,7 @@ class Checker:
 
     # --- events ---
 
-    def check(self, node: "Node") -> None:
+    def check(self, node: Node) -> None:
         """After anything that `node` did."""
         raft, log = node.raft, node.raft.log
         assert log.compacted <= log.applied <= log.applying <= log.committed <= log.last_index
@@ -43,7 +43,7 @@ class Checker:
         if raft.role is Role.LEADER:
             self._check_leader(node)
 
-    def crashed(self, node: "Node") -> None:
+    def crashed(self, node: Node) -> None:
         """A term that its disk does not know never was: an only voter may lead it again, for nobody, as
         `sent` checks, has heard of it."""
         term = node.raft.term
@@ -54,7 +54,7 @@ class Checker:
             self._leases.pop((node.node_id, term), None)
             self._entries = {key: entry for key, entry in self._entries.items() if key[1] != term}
 
-    def _check_log(self, node: "Node") -> None:
+    def _check_log(self, node: Node) -> None:
         """Log matching: an entry of one index and term is one entry, and so is all before it."""
         log = node.raft.log
         for entry in log.slice(max(log.compacted, log.committed) + 1, log.last_index, 1 << 40):
@@ -65,7 +65,7 @@ class Checker:
             len(entry.data) + 64 for entry in log.slice(log.compacted + 1, log.last_index, 1 << 40)
         )
 
-    def _check_disk(self, node: "Node") -> None:
+    def _check_disk(self, node: Node) -> None:
         """Terms never fall, a vote is never changed, and what is called durable is."""
         term, vote = node.disk.durable.hard_state
         old_term, old_vote = self._hard_states.get(node.node_id, (0, NOBODY))
@@ -76,7 +76,7 @@ class Checker:
         persisted = node.raft.log.persisted
         assert node.disk.durable.term_at(persisted) == node.raft.log.term_at(persisted)
 
-    def _check_leader(self, node: "Node") -> None:
+    def _check_leader(self, node: Node) -> None:
         raft, log = node.raft, node.raft.log
         known = self._leaders.setdefault(raft.term, node.node_id)
         assert known == node.node_id, f"nodes {known} and {node.node_id} both lead in term {raft.term}"
@@ -92,7 +92,7 @@ class Checker:
             self._check_durable(raft.configuration, log.committed, raft.term)
             self.commit = log.committed
 
-    def _check_elected(self, node: "Node") -> None:
+    def _check_elected(self, node: Node) -> None:
         """Leader completeness, and that no lease of another leader runs."""
         log = node.raft.log
         for index, entry in self._committed.items():
@@ -116,13 +116,13 @@ class Checker:
         result = joint_vote(map(has, configuration.voters), map(has, configuration.outgoing))
         assert result is VoteResult.WON, f"entry {index} is committed and not durable"
 
-    def applied(self, node: "Node", entry: Entry) -> None:
+    def applied(self, node: Node, entry: Entry) -> None:
         """State machine safety; and no entry is applied that its own node could lose."""
         known = self._committed.setdefault(entry.index, entry)
         assert known == entry, f"node {node.node_id} applies another entry {entry.index}"
         assert node.disk.durable.term_at(entry.index) == entry.term
 
-    def sent(self, node: "Node", message: Message) -> None:
+    def sent(self, node: Node, message: Message) -> None:
         """What others may count on is on disk before they hear of it."""
         durable = node.disk.durable
         assert message.sender == node.node_id
@@ -140,10 +140,10 @@ class Checker:
 
     # --- reads ---
 
-    def read_asked(self, node: "Node", context: bytes) -> None:
+    def read_asked(self, node: Node, context: bytes) -> None:
         self._asked[context] = (self.commit, self._cluster.now, node.raft.term)
 
-    def read_answered(self, node: "Node", context: bytes, index: int) -> None:
+    def read_answered(self, node: Node, context: bytes, index: int) -> None:
         """It sees what was committed anywhere before it was asked; and it proves who leads."""
         self.reads += 1
         commit, began, term = self._asked[context]

@@ -60,7 +60,7 @@ class Image:
             del self.entries[:count]
             self.base_index = index
 
-    def copy(self) -> "Image":
+    def copy(self) -> Image:
         image = Image()
         image.base_index, image.base_term, image.hard_state = self.base_index, self.base_term, self.hard_state
         image.entries = list(self.entries)
@@ -155,7 +155,7 @@ class State:
     def configuration_at(self, index: int) -> Configuration:
         return [each for at, each in self.configurations if at <= index][-1]
 
-    def until(self, index: int) -> "State":
+    def until(self, index: int) -> State:
         state = State(self.configurations[0][1])
         state.entries = self.entries[:index]
         state.configurations = [each for each in self.configurations if each[0] <= index]
@@ -169,7 +169,7 @@ class State:
 class Node:
     """A core and its owner."""
 
-    def __init__(self, node_id: int, cluster: "Cluster", **options: Any) -> None:
+    def __init__(self, node_id: int, cluster: Cluster, **options: Any) -> None:
         self.node_id, self.cluster, self.options = node_id, cluster, options
         self.disk = Disk()
         self.state = State(cluster.genesis)
@@ -290,7 +290,7 @@ class Node:
 
     # --- state transfers ---
 
-    def install(self, source: "Node", index: int | None = None) -> StatePosition:
+    def install(self, source: Node, index: int | None = None) -> StatePosition:
         """Fetches the state of `source`, as of now or of `index`, and takes it."""
         index = source.state.index if index is None else index
         position = source.state.position(index)

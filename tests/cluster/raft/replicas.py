@@ -15,7 +15,7 @@ from aspenfs.limits import ELECTION_TICKS, TICK_MS
 class Node:
     """A replica and its owner: a disk that syncs at once, a state that is the list of what was applied."""
 
-    def __init__(self, node_id: int, cluster: "Replicas") -> None:
+    def __init__(self, node_id: int, cluster: Replicas) -> None:
         self.node_id, self.cluster = node_id, cluster
         self.ticket = self.revision = 0
         self.applied: list[bytes] = []

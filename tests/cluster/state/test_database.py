@@ -7,7 +7,6 @@ import threading
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -20,14 +19,12 @@ from aspenfs.limits import STORE_KEY_BYTES_MAX
 from aspenfs.state_machine import levels, records
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
 
-T = TypeVar("T")
-
 
 def record(value: bytes, revision: int = 1) -> Record:
     return Record(value, revision, revision, 1, 0, 0, NO_ATTRIBUTES)
 
 
-def in_thread(work: Callable[[], T]) -> T:
+def in_thread[T](work: Callable[[], T]) -> T:
     """As the applier does: LMDB binds a write transaction to its thread."""
     results: list[T] = []
     failures: list[BaseException] = []

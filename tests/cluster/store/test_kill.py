@@ -17,7 +17,7 @@ from tests.support.state_machine.subject import FakeClock, FakeEntropy
 ROUNDS = sized(5, long=10)
 
 
-def _start(directory: Path) -> "subprocess.Popen[bytes]":
+def _start(directory: Path) -> subprocess.Popen[bytes]:
     writer = subprocess.Popen(
         [sys.executable, "-m", "tests.cluster.store.killed_writer", str(directory)], stdout=subprocess.PIPE
     )
@@ -27,7 +27,7 @@ def _start(directory: Path) -> "subprocess.Popen[bytes]":
     return writer
 
 
-def _accepted(writer: "subprocess.Popen[bytes]", words_before_kill: int) -> int:
+def _accepted(writer: subprocess.Popen[bytes], words_before_kill: int) -> int:
     """Kills `writer` after so many words of it; the last revision that it had called accepted."""
     assert writer.stdout is not None
     accepted = 0

@@ -98,7 +98,7 @@ def intact(directory: Path) -> set[bytes]:
             for name, data in FILES.items():
                 try:
                     content = await read_file(node, name)
-                except (errors.NotFound, errors.Corrupt):
+                except errors.NotFound, errors.Corrupt:
                     continue
                 assert data.startswith(content), name  # a lost inode takes the file's size with it
                 found.update([name] if content == data else [])

@@ -123,7 +123,7 @@ def stream(path, body=None):
                 return any(
                     key in line or base64.b64encode(key) in line for line in iter(response.readline, b"")
                 )
-            except (IncompleteRead, ConnectionError):
+            except IncompleteRead, ConnectionError:
                 return False
 
         return probe

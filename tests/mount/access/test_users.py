@@ -64,7 +64,7 @@ def make(path, mode, value=None, uid=OWNER):
 def outcome(action, *arguments):
     try:
         return action(*arguments)
-    except (PermissionError, errors.AccessDenied):
+    except PermissionError, errors.AccessDenied:
         return "refused"
 
 

@@ -159,7 +159,7 @@ CHANGES_OF: Final = {
 def status_of(path: Path) -> object:
     try:
         status = path.lstat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     # Each member has its own times for a directory of kv/.
     times = (

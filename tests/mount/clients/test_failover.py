@@ -53,7 +53,7 @@ class Scene:
         stack.callback(self.host.close)
         open_secrets(cluster)
 
-    def attach(self, *arguments: str) -> "Scene":
+    def attach(self, *arguments: str) -> Scene:
         make_export(self.other, f"for-{self.name}", *arguments)
         self.host.attach(add_client(self.other, f"for-{self.name}", self.name, *self.order))
         assert self.host.member() == self.member.number

@@ -55,14 +55,14 @@ class Talk:
         assert self.ask() == "echo x"
         assert self.heard()
 
-    def _start(self, network: Network, node: int, script: str, address: str) -> "subprocess.Popen[str]":
+    def _start(self, network: Network, node: int, script: str, address: str) -> subprocess.Popen[str]:
         command = [*network.place(node), sys.executable, "-c", script, address]
         process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         network.started(node, process.pid)
         return process
 
     @staticmethod
-    def _line(process: "subprocess.Popen[str]") -> str:
+    def _line(process: subprocess.Popen[str]) -> str:
         assert process.stdout is not None
         return process.stdout.readline().strip()
 

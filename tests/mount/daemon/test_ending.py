@@ -20,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("unforked")
 MOUNT_FAILED = 32  # mount(8)
 
 
-def mounting(mount: Mount) -> "subprocess.Popen[str]":
+def mounting(mount: Mount) -> subprocess.Popen[str]:
     """The next mount in the same place, under way."""
     command = [sys.executable, "-m", "aspenfs.cli.mount", "demo", str(mount.mountpoint)]
     environment = {**os.environ, **mount.environment}

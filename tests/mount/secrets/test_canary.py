@@ -168,7 +168,7 @@ def through_errors(api: Api, node: Node, canary: Canaries) -> None:
             for name in FIELDS:
                 try:
                     api("update", path, {name: value})
-                except (errors.AspenError, AssertionError):
+                except errors.AspenError, AssertionError:
                     continue
     api.refuses("read", "secret/data/a", {}, token=canary())
     connection = UnixHttp(node.state / "http.sock")

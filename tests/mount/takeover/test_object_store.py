@@ -79,7 +79,7 @@ def test_calls_wait_for_their_upload_through_restarts_of_member_and_client(scene
     scene.client.sh("ls files")
     scene.restart(scene.client)
     calls = ["close(f)", "fsync(open(f'/proc/self/fd/{f}', O_RDONLY))"] * 2
-    waiters += map(Caller.begin, idle, calls)
+    waiters += map(Caller.begin, idle, calls, strict=False)
     assert scene.client.sh("echo on > kv/a; cat kv/a") == "on\n"
     assert [caller.has_result(0.05) and caller.result() for caller in waiters] == [False] * len(waiters)
     scene.mend()

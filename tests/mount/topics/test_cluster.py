@@ -60,7 +60,7 @@ def test_publishers_on_all_hosts_get_dense_offsets(cluster: Cluster) -> None:
 
 
 @contextmanager
-def shell(node: Node) -> Iterator["subprocess.Popen[str]"]:
+def shell(node: Node) -> Iterator[subprocess.Popen[str]]:
     with subprocess.Popen(
         ["bash"],
         cwd=node.mountpoint / "files",
@@ -76,7 +76,7 @@ def shell(node: Node) -> Iterator["subprocess.Popen[str]"]:
             os.killpg(process.pid, signal.SIGKILL)
 
 
-def typed(process: "subprocess.Popen[str]", command: str) -> str:
+def typed(process: subprocess.Popen[str], command: str) -> str:
     assert process.stdout is not None
     print(f"{command}\necho ended $?", file=process.stdin, flush=True)
     printed = ""

@@ -27,7 +27,7 @@ class Desk:
     def __init__(self, mount: Mount, client: ControlClient) -> None:
         self.mount, self.client = mount, client
 
-    def start(self, words: str, *more: str, forks: bool = False) -> "subprocess.Popen[bytes]":
+    def start(self, words: str, *more: str, forks: bool = False) -> subprocess.Popen[bytes]:
         command, pipe = [str(BIN / "aspen"), "topic", *words.split(), *more], subprocess.PIPE
         environment = {**os.environ, **self.mount.environment}
         if forks:  # not for tests that send it signals

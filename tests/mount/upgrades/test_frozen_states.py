@@ -193,7 +193,7 @@ def narrowed(found: Any, expected: Any) -> Any:
     if isinstance(found, dict) and isinstance(expected, dict):
         return {name: narrowed(found[name], expected[name]) for name in expected if name in found}
     if isinstance(found, list) and isinstance(expected, list) and len(found) == len(expected):
-        return list(map(narrowed, found, expected))
+        return list(map(narrowed, found, expected, strict=False))
     return found
 
 

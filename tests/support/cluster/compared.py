@@ -31,7 +31,7 @@ NEVER_S = 1_000.0
 class _Line(End):
     """The requests of one node."""
 
-    def __init__(self, cluster: "ComparedCluster", node: int) -> None:
+    def __init__(self, cluster: ComparedCluster, node: int) -> None:
         super().__init__(cluster.wire, node)
         self._cluster = cluster
 

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import wraps
 from pathlib import Path
-from typing import NamedTuple, ParamSpec, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -25,8 +25,6 @@ from tests.support.waiting import DEADLINE_S, until, wait_for
 
 CLOCK, ENTROPY = SystemClock(), SystemEntropy()
 CLUSTER_ID = b"c" * 16
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Row(NamedTuple):
@@ -144,7 +142,7 @@ class Background:
         self._started = threading.Event()
         self._thread = threading.Thread(target=trio.run, args=(self._main,))
 
-    def __enter__(self) -> "Background":
+    def __enter__(self) -> Background:
         self._thread.start()
         assert self._started.wait(DEADLINE_S)
         return self
@@ -162,12 +160,12 @@ class Background:
                 self._started.set()
                 await trio.sleep_forever()
 
-    def run(self, function: Callable[..., Awaitable[T]], *arguments: object) -> T:
+    def run[T](self, function: Callable[..., Awaitable[T]], *arguments: object) -> T:
         """In the loop's thread; what it returns or raises."""
         return trio.from_thread.run(function, *arguments, trio_token=self._token)
 
 
-def in_trio_without_leaks(test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
+def in_trio_without_leaks[**P](test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
     """Runs the test with `in_trio`, and fails it if it leaves a file descriptor open."""
 
     @wraps(test)

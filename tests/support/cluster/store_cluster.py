@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Callable, Set
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -22,7 +22,7 @@ from tests.support.waiting import until
 class Way:
     """How one node reaches the others."""
 
-    def __init__(self, cluster: "StoreCluster", node: int) -> None:
+    def __init__(self, cluster: StoreCluster, node: int) -> None:
         self.cluster, self.node = cluster, node
 
     def send(self, to: int, message: Message) -> None:
@@ -132,11 +132,10 @@ class StoreCluster:
         )
 
 
-Grown = TypeVar("Grown", bound=StoreCluster)
-
-
 @asynccontextmanager
-async def grown(make: Callable[[trio.Nursery], Grown], count: int) -> AsyncIterator[Grown]:
+async def grown[Grown: StoreCluster](
+    make: Callable[[trio.Nursery], Grown], count: int
+) -> AsyncIterator[Grown]:
     """The cluster that `make` gives, with `count` voters; all of it ends with the block."""
     async with trio.open_nursery() as nursery:
         cluster = make(nursery)

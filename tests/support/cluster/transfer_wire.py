@@ -52,7 +52,7 @@ class Wire:
         self.cut: Callable[[str, int], object] = lambda what, number: None
         self.change: Callable[[str, Any], Any] = lambda kind, answer: answer
 
-    def end(self, node: int) -> "End":
+    def end(self, node: int) -> End:
         return End(self, node)
 
     def count(self, kind: str) -> int:

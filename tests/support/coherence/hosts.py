@@ -73,7 +73,7 @@ class Entry(NamedTuple):
 class HostLink:
     """The `kv.speculative.group_queue.ProposalPort` of a HostStore."""
 
-    def __init__(self, store: "HostStore") -> None:
+    def __init__(self, store: HostStore) -> None:
         self.store = store
         self.refusal: errors.AspenError | None = None  # of the local disk
         self.stall: errors.AspenError | None = None  # of the chunks' way to a majority
@@ -124,7 +124,7 @@ class HostLink:
 class HostStore:
     """The Store port on one host. `delay` gives how long an entry takes to get here, in virtual seconds."""
 
-    def __init__(self, hosts: "Hosts", node_id: int, delay: Callable[[], float]) -> None:
+    def __init__(self, hosts: Hosts, node_id: int, delay: Callable[[], float]) -> None:
         self.hosts, self.node_id, self.delay = hosts, node_id, delay
         self.state = MemoryState()
         self.engine = Engine(self.state, hosts.clock, hosts, trio.Event)
@@ -345,7 +345,7 @@ class Beside:
 class Host:
     """files/ mounted on one host, with its housekeeping, but no kernel: `mounted` drives it by paths."""
 
-    def __init__(self, hosts: "Hosts", node_id: int, delay_s: float = 0.002, mode: str = "") -> None:
+    def __init__(self, hosts: Hosts, node_id: int, delay_s: float = 0.002, mode: str = "") -> None:
         """`mode`: default, wsync or nowsync for a host that takes delegations. wsync is also `soft`."""
         self.hosts, self.mode, self.peers = hosts, mode, HostPeers(self)
         self.members: set[int] | None = None  # None: whoever asks

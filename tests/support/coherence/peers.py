@@ -1,7 +1,5 @@
 """Requests between the hosts of `hosts.py`, in virtual time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 

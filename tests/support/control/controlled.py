@@ -39,7 +39,7 @@ class Daemon:
         self.store = store(SystemClock(), SystemEntropy(), trio.Event)
         self._thread: threading.Thread | None = None
 
-    def __enter__(self) -> "Daemon":
+    def __enter__(self) -> Daemon:
         self.start()
         return self
 
@@ -94,7 +94,7 @@ class Raw:
             self.send(protocol.hello(client))
             self.greeting = self.receive()
 
-    def __enter__(self) -> "Raw":
+    def __enter__(self) -> Raw:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -135,7 +135,7 @@ class Raw:
 
 
 @contextmanager
-def short_directory() -> Generator[Path, None, None]:
+def short_directory() -> Generator[Path]:
     """A directory that others may enter and whose path leaves room for a socket's name."""
     with tempfile.TemporaryDirectory(prefix="aspen-") as name:
         path = Path(name)

@@ -15,7 +15,7 @@ HELLO = {"hello": protocol.GREETING}
 
 
 @contextlib.contextmanager
-def scripted(path: Path, *connections: list[dict[str, Any]]) -> Generator[None, None, None]:
+def scripted(path: Path, *connections: list[dict[str, Any]]) -> Generator[None]:
     """Sends each connection its messages, then ends it. Further connections are refused."""
 
     def serve() -> None:

@@ -10,7 +10,7 @@ from aspenfs.host.paths import StateDirectory
 
 
 @contextmanager
-def opened(path: Path, name: str = "demo", options: str = "") -> Generator[Node, None, None]:
+def opened(path: Path, name: str = "demo", options: str = "") -> Generator[Node]:
     """Closes the stores also if the constructor fails, which ends the process of a daemon."""
     node = Node.__new__(Node)
     try:

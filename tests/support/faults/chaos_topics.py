@@ -319,7 +319,10 @@ def _strike(nemesis: Nemesis, loads: Sequence[Load], kind: str) -> str:
     nemesis.heal()
     before, healed_s = progress(), time.monotonic()
     _expect(
-        nemesis.cluster, loads, f"progress after {fault}", lambda: all(map(int.__gt__, progress(), before))
+        nemesis.cluster,
+        loads,
+        f"progress after {fault}",
+        lambda: all(map(int.__gt__, progress(), before, strict=False)),
     )
     return (
         f"{kind:10} nodes {list(fault.nodes)}: {fault.seconds} s, "

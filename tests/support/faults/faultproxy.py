@@ -14,13 +14,10 @@ import struct
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 import trio
 
 from tests.support.waiting import DEADLINE_S, trio_pause
-
-T = TypeVar("T")
 
 _CHUNK = 64 * 1024
 _CHUNKS_MAX = 64  # read ahead of a slow way; then the sender feels it
@@ -150,7 +147,7 @@ class FaultProxy:
 
     # --- from other threads ---
 
-    def call(self, function: Callable[..., T], *arguments: object) -> T:
+    def call[T](self, function: Callable[..., T], *arguments: object) -> T:
         """Runs `function` in the proxy's loop."""
         assert self._token is not None
         return trio.from_thread.run_sync(function, *arguments, trio_token=self._token)

@@ -103,12 +103,12 @@ class Model:
         kind, *arguments = operation
         getattr(self, "_" + kind)(*arguments)
 
-    def after(self, operation: Operation) -> "Model":
+    def after(self, operation: Operation) -> Model:
         changed = copy.deepcopy(self)
         changed.apply(operation)
         return changed
 
-    def possible(self, operation: Operation) -> Iterator["Model"]:
+    def possible(self, operation: Operation) -> Iterator[Model]:
         """The states that are right if nobody knows whether `operation` was done."""
         yield self
         yield self.after(operation)

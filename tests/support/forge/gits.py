@@ -27,7 +27,7 @@ def run(
     stdin: bytes = b"",
     timeout_s: float = 60,
     **environment: str,
-) -> "subprocess.CompletedProcess[bytes]":
+) -> subprocess.CompletedProcess[bytes]:
     """Both outputs together, as `stdout`."""
     if uid:  # with `user=`, subprocess would copy this large process, which costs far more than git does
         command = ("setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups", *command)

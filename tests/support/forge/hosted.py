@@ -24,7 +24,7 @@ class Hosted:
         self.forge, self.host, self._file = forge(), GitHost(directory / "host"), directory / "arrival"
         self.clock = cast(FakeClock, self.forge.clock)
 
-    async def create(self, name: str = "r", **settings: Any) -> "Hosted":
+    async def create(self, name: str = "r", **settings: Any) -> Hosted:
         self.repository = await self.forge.create(name, ROOT_USER, **settings)
         return self
 

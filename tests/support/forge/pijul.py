@@ -2,18 +2,13 @@
 
 import json
 import struct
-import sys
+from compression import zstd
 from pathlib import Path
 from typing import NamedTuple
 
 from blake3 import blake3
 
 from aspenfs.features.forge.pijul.records import read_name, spell
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 _FOLDER = Path(__file__).parents[2] / "vectors/pijul"
 

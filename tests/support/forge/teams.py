@@ -49,7 +49,7 @@ class Team:
         self.store.observe(self.forge.apply, (b"g/",))
         self._seconds = itertools.count(1_700_000_000)
 
-    async def start(self) -> "Team":
+    async def start(self) -> Team:
         self.repository = await self.forge.create(
             "r", ADMIN, writers=["ann", "bob", "cy"], contributors=["contributor"], reporters=["ci"]
         )

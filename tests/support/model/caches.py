@@ -76,7 +76,7 @@ class Dentry:
     expires_s = -1.0
     is_mountpoint = False
 
-    def __init__(self, parent: "Dentry | None", name: str) -> None:
+    def __init__(self, parent: Dentry | None, name: str) -> None:
         self.parent, self.name = parent, name
         self.inode: Inode | None = None
         self.children: dict[str, Dentry] = {}
@@ -86,7 +86,7 @@ class Dentry:
     def is_hashed(self) -> bool:
         return self.parent is None or self.parent.children.get(self.name) is self
 
-    def ancestors(self) -> Iterator["Dentry"]:
+    def ancestors(self) -> Iterator[Dentry]:
         """Yields the entry itself first."""
         dentry: Dentry | None = self
         while dentry is not None:

@@ -63,13 +63,13 @@ class Entry(NamedTuple):
     attributes: Attributes
 
     @classmethod
-    def of_name(cls, reply: bytes) -> "Entry":
+    def of_name(cls, reply: bytes) -> Entry:
         number, name_s, attributes_s, name_ns, attributes_ns = ENTRY_OUT.unpack_from(reply)
         attributes = Attributes(*_ATTR.unpack_from(reply, ENTRY_OUT.size))
         return cls(number, name_s + name_ns / 1e9, attributes_s + attributes_ns / 1e9, attributes)
 
     @classmethod
-    def of_inode(cls, reply: bytes) -> "Entry":
+    def of_inode(cls, reply: bytes) -> Entry:
         seconds, ns = ATTR_OUT.unpack_from(reply)
         return cls(0, 0.0, seconds + ns / 1e9, Attributes(*_ATTR.unpack_from(reply, ATTR_OUT.size)))
 
@@ -88,7 +88,7 @@ class Request:
     failure: OSError | None = None
     reply = b""
 
-    def __init__(self, header: tap.FuseInHeader, arguments: bytes, done: Callable[["Request"], None]) -> None:
+    def __init__(self, header: tap.FuseInHeader, arguments: bytes, done: Callable[[Request], None]) -> None:
         self.header, self.arguments, self.done = header, arguments, done
         self.is_answered = trio.Event()
 

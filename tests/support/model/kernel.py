@@ -68,7 +68,7 @@ class Walk:
         self._held.remove(dentry)
         self._caches.put(dentry)
 
-    def __enter__(self) -> "Walk":
+    def __enter__(self) -> Walk:
         return self
 
     def __exit__(self, *_: object) -> None:

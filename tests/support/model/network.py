@@ -22,7 +22,7 @@ class Stream:
     """Stands for one end of a `TlsStream`. What it sends arrives in order, each part after a delay."""
 
     socket, flushing, bytes_sent, bytes_received = _NoSocket(), False, 0, 0
-    other: "Stream"
+    other: Stream
     is_mute = False  # what it sends is lost
 
     def __init__(self, world: World) -> None:
@@ -31,7 +31,7 @@ class Stream:
         self._readers, self._data = trio.lowlevel.ParkingLot(), b""
 
     @classmethod
-    def pair(cls, world: World) -> tuple["Stream", "Stream"]:
+    def pair(cls, world: World) -> tuple[Stream, Stream]:
         near, far = cls(world), cls(world)
         near.other, far.other = far, near
         return near, far

@@ -34,7 +34,7 @@ class Host:
 
 def _system_call(method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
     @functools.wraps(method)
-    async def call(self: "Process", *arguments: Any) -> Any:
+    async def call(self: Process, *arguments: Any) -> Any:
         world, name = self.host.world, method.__name__
         world.counts["system calls"] += 1
         world.note(self.name, name, *arguments)
@@ -74,7 +74,7 @@ class Process:
         host.processes[self.pid] = self
         host.world.note(self.name, f"starts: uid {uid}, {visibility}")
 
-    def fork(self) -> "Process":
+    def fork(self) -> Process:
         child = Process(self.host, self.uid, self.visibility, self.pid)
         for number, file in self.files.items():
             child.files[number] = file

@@ -59,7 +59,7 @@ assert ctypes.sizeof(_QuickOpen) == ENTRY_BYTES
 class _Burst(trio.abc.Instrument):
     """`questions` has the request of each answer, and the time until which that holds."""
 
-    owner: "Tap"
+    owner: Tap
     questions: list[tuple[object, float]] = field(default_factory=list)
     opened_count: int = 0
     open_count: int = 0

@@ -116,7 +116,7 @@ class Workload:
                 with suppress(OSError):  # it then stays at the root
                     await process.chdir(self.random.choice(self.working_directories))
             yield process
-        except (OSError, Undecided):
+        except OSError, Undecided:
             await process.exit()
             raise
         if process.files or (not process.is_exiting and self.random.random() < 0.5):

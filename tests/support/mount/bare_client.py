@@ -158,7 +158,7 @@ class BareClient:
                         self._scope.cancel()
             self._changed.notify_all()
 
-    def act_as(self, uid: int, gid: int, *groups: int) -> "BareClient":
+    def act_as(self, uid: int, gid: int, *groups: int) -> BareClient:
         """Names this user in all further calls."""
         self._user = ((uid, gid, groups),)
         return self

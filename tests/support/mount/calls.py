@@ -10,9 +10,8 @@ import time
 import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
-Result = TypeVar("Result")
 Name = str | bytes | Path
 
 libc = ctypes.CDLL(None, use_errno=True)
@@ -34,7 +33,9 @@ def error(call: Callable[..., object], *arguments: Any, **named: Any) -> str:
     return ""
 
 
-def as_user(uid: int, function: Callable[[], Result], *, gid: int = -1, groups: Sequence[int] = ()) -> Result:
+def as_user[Result](
+    uid: int, function: Callable[[], Result], *, gid: int = -1, groups: Sequence[int] = ()
+) -> Result:
     """What `function` returns in a child that runs as this user; its OSError is raised here."""
     reader, writer = os.pipe()
     with warnings.catch_warnings():
@@ -62,7 +63,7 @@ def as_user(uid: int, function: Callable[[], Result], *, gid: int = -1, groups: 
     return value  # type: ignore[no-any-return]
 
 
-def in_child(function: Callable[[], Result]) -> Result:
+def in_child[Result](function: Callable[[], Result]) -> Result:
     """What `function` returns in a child process."""
     return as_user(os.getuid(), function, gid=os.getgid(), groups=os.getgroups())
 
@@ -156,7 +157,7 @@ class Directory:
             number = ctypes.get_errno()
             raise OSError(number, os.strerror(number))
 
-    def __enter__(self) -> "Directory":
+    def __enter__(self) -> Directory:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -43,7 +43,7 @@ def arguments_of(node: Node, arguments: Sequence[str]) -> list[str]:
 
 
 @contextmanager
-def running(node: Node, *arguments: str) -> Iterator["subprocess.Popen[str]"]:
+def running(node: Node, *arguments: str) -> Iterator[subprocess.Popen[str]]:
     """The program, at work on a host, with its input and output."""
     command = [*node.network.place(node.number), *PROGRAM, *arguments_of(node, arguments)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
@@ -53,7 +53,7 @@ def running(node: Node, *arguments: str) -> Iterator["subprocess.Popen[str]"]:
             process.kill()
 
 
-def says(process: "subprocess.Popen[str]", line: str = "") -> str:
+def says(process: subprocess.Popen[str], line: str = "") -> str:
     """The next line that it prints, after it has been told one."""
     assert process.stdin is not None
     assert process.stdout is not None

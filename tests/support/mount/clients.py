@@ -46,14 +46,14 @@ class ClientHost(Node):
     def credentials_file(self) -> str:
         return str(self.base / "credentials")
 
-    def attach(self, credentials: str, *more: str) -> "ClientHost":
+    def attach(self, credentials: str, *more: str) -> ClientHost:
         options = ",".join(filter(None, [f"state_dir={self.state}", self.options]))
         command = [str(BIN / "aspen"), "attach", str(self.mountpoint), "--file", self.credentials_file]
         self.run(*command, "-o", options, *more, stdin=credentials.encode())
         self._started()
         return self
 
-    def start(self, options: str | None = None, spec: str = NAME) -> "ClientHost":
+    def start(self, options: str | None = None, spec: str = NAME) -> ClientHost:
         """Mounts again with the credentials that `attach` has saved."""
         chosen = self.options if options is None else options
         super().start(",".join(filter(None, [f"client={self.credentials_file}", chosen])), spec)

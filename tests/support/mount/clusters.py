@@ -81,7 +81,7 @@ class Node(Mount):
 
     def run(
         self, *command: str, timeout_s: float = COMMAND_S, check: bool = True, stdin: bytes = b""
-    ) -> "subprocess.CompletedProcess[bytes]":
+    ) -> subprocess.CompletedProcess[bytes]:
         """Runs a command; Ended if it takes longer than `timeout_s`, or fails and `check` is set."""
         environment = {**os.environ, **self.environment, **self.extra}
         process = subprocess.Popen(
@@ -192,7 +192,7 @@ class Node(Mount):
         self.aspen("join", "-", str(self.mountpoint), *self.addresses, *options, *more, stdin=ticket.encode())
         self._started()
 
-    def start(self, options: str | None = None, spec: str = NAME) -> "Node":
+    def start(self, options: str | None = None, spec: str = NAME) -> Node:
         """Mounts again what init or join has made; returns when the mount answers."""
         chosen = self.options if options is None else options
         wanted = ",".join(filter(None, [f"state_dir={self.state}", chosen]))
@@ -280,7 +280,7 @@ class Cluster:
             if mode == "nowsync" or (mode == "mixed" and node.number % 2 == 0):
                 node.options = f"{options},nowsync".lstrip(",")
 
-    def __enter__(self) -> "Cluster":
+    def __enter__(self) -> Cluster:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -295,7 +295,7 @@ class Cluster:
     def __len__(self) -> int:
         return len(self.nodes)
 
-    def start(self) -> "Cluster":
+    def start(self) -> Cluster:
         """The first node makes the cluster, the others join it; healthy when it returns."""
         first, *others = self
         if not first.lives:  # see `Release.found`

@@ -28,12 +28,12 @@ class Caller:
         """Returns the results of the lines, with spaces between them."""
         return " ".join(str(self.begin(line).result()) for line in lines)
 
-    def prepare(self, *lines: str) -> "Caller":
+    def prepare(self, *lines: str) -> Caller:
         for line in lines:
             assert (found := self(line)) not in errno.errorcode.values(), (line, found)
         return self
 
-    def begin(self, line: str) -> "Caller":
+    def begin(self, line: str) -> Caller:
         assert self.process.stdin is not None
         self.process.stdin.write(f"{line}\n".encode())
         return self

@@ -65,7 +65,7 @@ class FleetClient(ClientHost):
     served_by: Node
     subtree = ""
 
-    def start(self, options: str | None = None, spec: str = NAME) -> "FleetClient":
+    def start(self, options: str | None = None, spec: str = NAME) -> FleetClient:
         super().start(options, f"{spec}:{self.subtree}" if self.subtree else spec)
         return self
 
@@ -130,7 +130,7 @@ class Fleet:
         credentials = add_client(member, self._export, client.name, member)
         return client.attach(credentials, *(("--subtree", client.subtree) if client.subtree else ()))
 
-    def __enter__(self) -> "Fleet":
+    def __enter__(self) -> Fleet:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -68,7 +68,7 @@ def held_by_processes(holders):
             return f"{holder}: its process has died, as by SIGBUS in a mapping\n"
 
     def await_all():
-        if failures := "".join(map(report, holders, pipes)):
+        if failures := "".join(map(report, holders, pipes, strict=False)):
             raise AssertionError(failures)
 
     with ExitStack() as stack:

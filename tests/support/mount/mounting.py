@@ -59,7 +59,7 @@ class Mount:
 
     # --- life ---
 
-    def start(self, options: str | None = None, spec: str = "demo") -> "Mount":
+    def start(self, options: str | None = None, spec: str = "demo") -> Mount:
         """Mounts; returns when the mount answers."""
         own = self.options if options is None else options
         chosen = joined_options("create", f"state_dir={self.state}", ADDED_OPTIONS, own)

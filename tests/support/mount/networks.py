@@ -334,7 +334,7 @@ class ProxyNetwork(Network):
                 with self._changed:
                     self._wires.discard(wire)
 
-    def _connect(self, wire: "_Wire") -> None:
+    def _connect(self, wire: _Wire) -> None:
         self._wait_open(wire, forth=True)
         self._wait_open(wire, forth=False)  # the answer to a SYN goes this way
         try:
@@ -349,7 +349,7 @@ class ProxyNetwork(Network):
             self._pass(wire.connection, onward, wire, True)
             back.join()
 
-    def _pass(self, reader: socket.socket, writer: socket.socket, wire: "_Wire", forth: bool) -> None:
+    def _pass(self, reader: socket.socket, writer: socket.socket, wire: _Wire, forth: bool) -> None:
         """One direction of a connection, until either end is gone."""
         with contextlib.suppress(OSError):
             while True:
@@ -364,7 +364,7 @@ class ProxyNetwork(Network):
             with contextlib.suppress(OSError):
                 end.shutdown(socket.SHUT_RDWR)
 
-    def _wait_open(self, wire: "_Wire", *, forth: bool) -> None:
+    def _wait_open(self, wire: _Wire, *, forth: bool) -> None:
         """Waits while the way is cut."""
 
         def is_open() -> bool:

@@ -528,7 +528,7 @@ TAKERS: Final[dict[str, Callable[[Job, str], Program]]] = {
 
 
 @contextlib.contextmanager
-def running(job: Job, left: "list[subprocess.Popen[bytes]]", patience_s: float) -> Iterator[list[Any]]:
+def running(job: Job, left: list[subprocess.Popen[bytes]], patience_s: float) -> Iterator[list[Any]]:
     """Runs the programs of a job during the body, which begins when all have made a step. Afterwards the list
     has what they have told. `left` gets their process, which may have to wait for the end of its mount.
     """

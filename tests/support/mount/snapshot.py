@@ -22,7 +22,7 @@ class Node(NamedTuple):
     ctime_ns: int
     ino: int
 
-    def lasting(self) -> "Node":
+    def lasting(self) -> Node:
         """Without what two file systems need not agree on."""
         return self._replace(mtime_ns=0, ctime_ns=0, ino=0)
 

@@ -115,6 +115,6 @@ class Visitor:
         assert refused.all("input[@name='confirmed']"), refused.text()
         return self.submit(refused, button, status, **typed)
 
-    def sign_in(self, token: str) -> "Visitor":
+    def sign_in(self, token: str) -> Visitor:
         self.submit(self.get("/sign-in"), "Sign in", token=token)
         return self

@@ -50,7 +50,7 @@ def is_whole(content):
     try:
         found = json.loads(content)
         return content == value(found["id"], found["size"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return False
 
 

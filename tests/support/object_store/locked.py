@@ -25,7 +25,7 @@ def create_locked(store: SeaweedFS, name: str = LOCKED, mode: str = "COMPLIANCE"
         s3.put_object_lock_configuration(Bucket=name, ObjectLockConfiguration=configuration)
 
 
-def locked_bucket(store: SeaweedFS, prefix: str) -> "closing[S3Bucket]":
+def locked_bucket(store: SeaweedFS, prefix: str) -> closing[S3Bucket]:
     create_locked(store)
     return closing(S3Bucket(store.address(prefix)._replace(bucket=LOCKED), lambda: LOGIN))
 

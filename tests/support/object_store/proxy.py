@@ -24,7 +24,7 @@ class Answer(NamedTuple):
     headers: Mapping[str, str]
     body: bytes
 
-    def with_body(self, body: bytes) -> "Answer":
+    def with_body(self, body: bytes) -> Answer:
         return Answer(self.status, {**self.headers, "Content-Length": str(len(body))}, body)
 
 

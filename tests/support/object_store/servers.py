@@ -79,7 +79,7 @@ class Server(ABC):
     def address(self, prefix: str) -> BucketAddress:
         return BucketAddress(BUCKET, prefix, self.endpoint)
 
-    def bucket(self, prefix: str) -> "closing[S3Bucket]":
+    def bucket(self, prefix: str) -> closing[S3Bucket]:
         return closing(S3Bucket(self.address(prefix), lambda: LOGIN))
 
     def start(self) -> None:

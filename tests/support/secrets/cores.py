@@ -75,7 +75,7 @@ class Secrets:
             caller, SecretsOperation(operation), path, data or {}, wrap_ttl_s=wrap_ttl_s
         )
 
-    async def init(self, shares: int = 1, threshold: int = 1) -> "Secrets":
+    async def init(self, shares: int = 1, threshold: int = 1) -> Secrets:
         made = await self("update", "sys/init", {"secret_shares": shares, "secret_threshold": threshold})
         assert made.data is not None
         self.shares, self.root_token = made.data["keys_base64"], made.data["root_token"]

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable
 from itertools import count
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -58,10 +58,7 @@ class Suite(ABC):
         """An open, empty store on `clock`, whose tasks run in `nursery`."""
 
 
-S = TypeVar("S", bound=Suite)
-
-
-def case(body: Callable[[S, Subject], Awaitable[None]]) -> Callable[[S], None]:
+def case[S: Suite](body: Callable[[S, Subject], Awaitable[None]]) -> Callable[[S], None]:
     """A test that opens a store, runs `body` on it and closes it."""
 
     def test(self: S) -> None:

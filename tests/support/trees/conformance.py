@@ -8,7 +8,7 @@ import os
 import stat
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 import pytest
 import trio
@@ -39,11 +39,10 @@ class Conformance(ABC):
         """An empty tree."""
 
 
-C = TypeVar("C", bound=Conformance)
-Body = Callable[[C, Mounted], Awaitable[None]]
+type Body[C: Conformance] = Callable[[C, Mounted], Awaitable[None]]
 
 
-def case(body: Body[C]) -> Callable[[C], None]:
+def case[C: Conformance](body: Body[C]) -> Callable[[C], None]:
     """A test of a fresh tree."""
 
     def test(self: C) -> None:

@@ -82,7 +82,7 @@ class Lab:
     def vault(self, node: Node, token: str) -> Http:
         return Http(self.http_ports[node], token)
 
-    def prepare(self, step: Callable[["Lab"], None]) -> None:
+    def prepare(self, step: Callable[[Lab], None]) -> None:
         """Runs a step of preparation unless it has run."""
         if step not in self._prepared:
             self._prepared.add(step)

@@ -22,7 +22,7 @@ RECORDER: Final = "/usr/bin/tee"
 
 
 class _Receiver(BaseHTTPRequestHandler):
-    server: "Webhook"
+    server: Webhook
 
     def do_POST(self) -> None:
         size = int(self.headers["Content-Length"])

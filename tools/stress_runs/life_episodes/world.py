@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
@@ -48,9 +48,6 @@ REPOSITORY: Final = "forge/app.git"
 # The warnings that a member explains which is down or cut off.
 ABSENT: Final = (r"unreachable", r"no (majority|quorum)")
 _COMPLAINT: Final = re.compile(r"^.*(?: WARNING | ERROR | CRITICAL |Traceback).*$", re.MULTILINE)
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 
 class Broken(AssertionError):
@@ -292,7 +289,7 @@ class World:
         self._explained.clear()
 
 
-def together(work: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
+def together[Item, Result](work: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
     """Does the work for all items at the same time, each in a thread."""
     listed = list(items)
     with ThreadPoolExecutor(len(listed)) as pool:

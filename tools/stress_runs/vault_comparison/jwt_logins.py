@@ -30,7 +30,7 @@ def failures(program: str, server: Server, root: str) -> Iterator[str]:
         environment = server.environment(home)
         environment["PATH"] = f"{Path(program).parent}:{environment['PATH']}"
 
-        def run(script: str, token: str = "", stdin: str = "") -> "subprocess.CompletedProcess[str]":
+        def run(script: str, token: str = "", stdin: str = "") -> subprocess.CompletedProcess[str]:
             given = {"cwd": home, "env": environment | {"VAULT_TOKEN": token}, "input": stdin}
             return subprocess.run(
                 ["bash", "-ec", script], **given, capture_output=True, text=True, timeout=300

@@ -47,7 +47,7 @@ class OwnedName(str):
     owner: str
 
     @classmethod
-    def of(cls, name: str, owner: str) -> "OwnedName":
+    def of(cls, name: str, owner: str) -> OwnedName:
         owned = cls(name)
         owned.owner = owner
         return owned

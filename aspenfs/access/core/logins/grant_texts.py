@@ -35,7 +35,7 @@ class GrantLine(NamedTuple):
             keywords.append("additive = true")
         return line(self.path, self.capabilities, keywords)
 
-    def for_reading(self) -> "GrantLine":
+    def for_reading(self) -> GrantLine:
         return self._replace(capabilities=READS)
 
 

@@ -52,7 +52,7 @@ class TokenParameters:
     token_bound_cidrs: Sequence[str] = ()
     token_type: str = "default"
 
-    def check(self, tuning: Tuning, former: "TokenParameters | None" = None) -> Sequence[str]:
+    def check(self, tuning: Tuning, former: TokenParameters | None = None) -> Sequence[str]:
         """Returns the warnings for storing these in place of `former`.
 
         Raises InvalidArgument if they contradict each other.

@@ -3,19 +3,20 @@
 from collections.abc import Mapping
 from dataclasses import MISSING, replace
 from dataclasses import fields as fields_of
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.logins import addresses, names
 from aspenfs.access.core.request import JSON
 
-Role = TypeVar("Role", bound=Any)  # a dataclass whose fields have Vault's names, and defaults
 _READERS: Final[Mapping[type, Any]] = {bool: fields.boolean, int: fields.duration_s, str: fields.text}
 
 
-def changed(role: Role, data: JSON, older: Mapping[str, str]) -> Role:
+def changed[Role: Any](role: Role, data: JSON, older: Mapping[str, str]) -> Role:
     """Returns a copy of `role` updated with the fields in `data`; a null keeps the old value.
+
+    `role` is a dataclass whose fields have Vault's names, and defaults.
 
     `older` maps deprecated field names to the current ones. Raises InvalidArgument if both names of a field
     are given with different values.

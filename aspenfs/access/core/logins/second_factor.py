@@ -45,7 +45,7 @@ class _Factor(NamedTuple):
     step: int = 0
     recovery: Sequence[str] = ()
 
-    def after(self, code: str, now_s: int) -> "_Factor | None":
+    def after(self, code: str, now_s: int) -> _Factor | None:
         """Returns the factor as it is once `code` is used up, or None if the code is not valid.
 
         The code is one of the app, whose clock may differ by a step, or a recovery code.

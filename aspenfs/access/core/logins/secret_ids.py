@@ -276,7 +276,7 @@ def _metadata(data: JSON) -> dict[str, str]:
         text = metadata
         try:
             metadata = json.loads(text) if len(text) <= TEXT_MAX else None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             pairs = [pair.partition("=") for pair in fields.texts(data, "metadata")]
             is_list = all(name and value for name, _, value in pairs) and not text.lstrip().startswith("{")
             metadata = {name.strip(): value.strip() for name, _, value in pairs} if is_list else None

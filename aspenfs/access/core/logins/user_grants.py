@@ -92,7 +92,7 @@ class UserGrants:
         return await self._answer(subject, draft, data, warnings)
 
     async def _answer(
-        self, subject: Subject, draft: "GrantDraft", data: JSON, warnings: list[str]
+        self, subject: Subject, draft: GrantDraft, data: JSON, warnings: list[str]
     ) -> SecretsResponse:
         """Describes a committed draft: its rules, what the user may do now, and what may surprise."""
         shown = _shown_rules(subject, draft)
@@ -133,7 +133,7 @@ class UserGrants:
 
     async def _planned(
         self, subject: Subject, path: str, data: JSON, form: GrantForm
-    ) -> tuple["GrantDraft", dict[str, int]]:
+    ) -> tuple[GrantDraft, dict[str, int]]:
         """Returns a draft with the request applied, and the revision of each row that it has read."""
         draft = GrantDraft(path.partition("/")[2], data, await self._users.all(), self._has_policy, form)
         expected = {}
@@ -151,7 +151,7 @@ class UserGrants:
             raise
         return draft, expected
 
-    async def _served(self, draft: "GrantDraft") -> list[NamedCaller]:
+    async def _served(self, draft: GrantDraft) -> list[NamedCaller]:
         """Returns the processes of known users to which a request gives its paths."""
         grants = [grant for grant, capabilities in draft.granted() if capabilities.keys() & set(draft.paths)]
 
@@ -166,7 +166,7 @@ class UserGrants:
         return self._policy_rows.stat(ROWS + name) is not None
 
     async def _commit(
-        self, subject: Subject, draft: "GrantDraft", revision: int, expected: dict[str, int]
+        self, subject: Subject, draft: GrantDraft, revision: int, expected: dict[str, int]
     ) -> list[str]:
         """Stores a draft, and returns warnings. Raises InvalidArgument if `allow` would take a right away."""
         warnings: list[str] = []
@@ -179,7 +179,7 @@ class UserGrants:
         return warnings
 
     async def _rows(
-        self, subject: Subject, draft: "GrantDraft", revision: int, expected: dict[str, int]
+        self, subject: Subject, draft: GrantDraft, revision: int, expected: dict[str, int]
     ) -> dict[SealedStorage, GuardedChanges]:
         """Returns the commit that stores a draft. Raises AccessDenied."""
         rows: dict[str, bytes | None] = {}
@@ -223,13 +223,13 @@ class UserGrants:
         effects = await self._judge.effects(draft.wanted, draft.after(), draft.granted(), (), {})
         return {"rules": _shown_rules(subject, draft), "effects": effects}
 
-    async def _unchanged(self, subject: Subject, account: UnixUser) -> tuple["GrantDraft", dict[str, int]]:
+    async def _unchanged(self, subject: Subject, account: UnixUser) -> tuple[GrantDraft, dict[str, int]]:
         """Returns a draft that has read an account's grants and changes nothing, like `_planned`."""
         data: JSON = {"disallow": [], "uid": account.uid, "account": account.account}
         return await self._planned(subject, f"users/{account.name}", data, ADDITIVE)
 
 
-def _shown_rules(subject: Subject, draft: "GrantDraft") -> list[JSON]:
+def _shown_rules(subject: Subject, draft: GrantDraft) -> list[JSON]:
     return [
         rule
         for rule in draft.described()

@@ -35,7 +35,7 @@ class HclItem(NamedTuple):
     """An assignment or a block. `keys` has one element for `a = 1`, and two for `path "a" {…}`."""
 
     keys: tuple[str, ...]
-    value: "Value"
+    value: Value
     line: int
 
 

@@ -55,7 +55,7 @@ class AclPolicy:
     rules: Sequence[AclRule]
 
     @classmethod
-    def parse(cls, name: str, text: str) -> "AclPolicy":
+    def parse(cls, name: str, text: str) -> AclPolicy:
         """Parses a policy in HCL or JSON. Raises InvalidArgument, which names the policy, the line and the
         cause.
         """
@@ -71,8 +71,8 @@ ROOT_POLICY: Final = AclPolicy("root", ())  # it may do everything
 class _TrieNode(NamedTuple):
     """A node in a trie of rules, which has one level for each path segment."""
 
-    named: dict[str, "_TrieNode"]  # the children, by their literal segment
-    any: list["_TrieNode"]  # the child for the segment '+': none or one
+    named: dict[str, _TrieNode]  # the children, by their literal segment
+    any: list[_TrieNode]  # the child for the segment '+': none or one
     prefixes: dict[str, AclRule]  # how the next segment may begin, for rules that end with '*'
     lengths: list[int]  # of `prefixes`, the longest first
     ends: list[AclRule]  # the rule that ends here: none or one
@@ -120,7 +120,7 @@ class Acl:
         policies: Iterable[AclPolicy],
         entity: str = "",
         values: Iterable[tuple[str, str]] = (),
-        limit: "Acl | None" = None,
+        limit: Acl | None = None,
     ) -> None:
         """Fills in the templates, merges the rules for the same path, and builds the indexes.
 

@@ -303,7 +303,7 @@ def _decrypt_root(shares: Sequence[bytes], root: bytes) -> bytes:
     try:
         key = _combined(shares)
         return AESGCM(key).decrypt(root[:_NONCE_BYTES], root[_NONCE_BYTES:], _ROOT_AAD)
-    except (InvalidTag, ValueError, errors.InvalidArgument):
+    except InvalidTag, ValueError, errors.InvalidArgument:
         raise errors.AccessDenied(
             f"these {len(shares)} key shares do not unseal the secrets: one or more is wrong; start again"
         ) from None

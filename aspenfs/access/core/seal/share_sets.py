@@ -58,7 +58,7 @@ class SealConfig(NamedTuple):
     def current(self) -> ShareSet:
         return ShareSet(self.shares, self.threshold, self.root)
 
-    def opened_by(self, new: ShareSet) -> "SealConfig":
+    def opened_by(self, new: ShareSet) -> SealConfig:
         return self._replace(shares=new.shares, threshold=new.threshold, root=new.root)
 
 

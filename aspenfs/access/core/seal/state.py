@@ -194,7 +194,7 @@ class Seal:
             try:
                 await self._finish_init()
                 is_confirmed = True
-            except (errors.ClusterError, errors.NoSpace):  # the next request repeats this step
+            except errors.ClusterError, errors.NoSpace:  # the next request repeats this step
                 is_confirmed = False
             is_made = True
             return InitResult(list(new_shares), token, is_confirmed)

@@ -31,7 +31,7 @@ def check(content: Mapping[str, Any]) -> None:
             raise errors.InvalidArgument(f"{name}: must be a mapping of names to values")
 
 
-async def open_by_file(core: "AccessCore", path: str) -> None:
+async def open_by_file(core: AccessCore, path: str) -> None:
     """Unseals this node with a file. If there are no secrets yet, initializes them from it; it must then be a
     SOPS file.
     """
@@ -41,7 +41,7 @@ async def open_by_file(core: "AccessCore", path: str) -> None:
         await core.seal.unseal_by_file(path)
 
 
-async def populate(core: "AccessCore", content: Mapping[str, Any]) -> None:
+async def populate(core: AccessCore, content: Mapping[str, Any]) -> None:
     """Fills newly initialized secrets with the default mounts and the policies, users and secrets of
     `content`.
     """

@@ -68,7 +68,7 @@ class BatchTokenCipher:
         try:
             sealed = urlsafe_b64decode(text + "=" * (-len(text) % 4))
             opened = (await self._cipher()).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], _AAD)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             return None
         token: dict[str, Any] = msgpack.unpackb(opened)
         return token

@@ -158,7 +158,7 @@ def _packed(response: SecretsResponse) -> bytes:
     try:
         values["body"] = b64encode(body).decode() if body is not None else None
         return exact_json.dumps(values).encode()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise errors.NotSupported("this response cannot be wrapped") from None
 
 

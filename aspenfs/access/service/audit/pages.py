@@ -146,7 +146,7 @@ class FileExtent(NamedTuple):
     record: int | None = None
 
     @classmethod
-    def of(cls, file: Path) -> "FileExtent":
+    def of(cls, file: Path) -> FileExtent:
         if file.suffix == CONDENSED:
             origin = condensed.origin_of(file)
             return cls(origin.time, origin.until, origin.source_record) if origin else cls()

@@ -59,7 +59,7 @@ class SearchedPath(NamedTuple):
             path in places if self.recorded else any(f"{path}/".startswith(f"{place}/") for place in places)
         )
 
-    def with_former_paths(self, records: Iterable[Mapping[str, Any]]) -> "SearchedPath":
+    def with_former_paths(self, records: Iterable[Mapping[str, Any]]) -> SearchedPath:
         """Returns a copy whose `former` is filled from the records of `GIVING_UP`, newest first.
 
         If a was renamed to the searched b, then a counts up to that rename. It counts only since the previous

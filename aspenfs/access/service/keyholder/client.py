@@ -143,7 +143,7 @@ class KeyProcess:
             return await self._answer()
         except trio.ClosedResourceError:  # a seal has ended the process during this request
             raise errors.Sealed from None
-        except (trio.BrokenResourceError, ConnectionError, EOFError):
+        except trio.BrokenResourceError, ConnectionError, EOFError:
             await self.end()
             log.warning("the process that holds the keys has exited: the secrets are sealed on this node")
             raise errors.Sealed from None

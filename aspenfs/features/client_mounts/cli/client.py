@@ -1,7 +1,7 @@
 """`aspen client`: adds, lists, rotates, revokes and evicts the clients of exports."""
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -14,7 +14,6 @@ from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import print_table
 from aspenfs.errors import Reason
 
-F = TypeVar("F", bound=Callable[..., Any])
 _NOTES = ("began", "has_locks", "is_capped", "sealed", "owner")  # only 0.10.0 sends has_locks
 LINE_JSON = '"client", "credentials", "command", "accessor", "ttl_s", "addresses"'
 address_option = click.option(
@@ -26,7 +25,7 @@ address_option = click.option(
 )
 
 
-def line_options(command: F) -> F:
+def line_options[F: Callable[..., Any]](command: F) -> F:
     """Adds the options for a new client's credentials."""
     ttl = click.option(
         "--ttl",

@@ -64,15 +64,15 @@ class ClientCredentials(NamedTuple):
     def uses_saved_login(self) -> bool:
         return self.login is not None and self.login.method == SAVED
 
-    def is_same_client(self, other: "ClientCredentials") -> bool:
+    def is_same_client(self, other: ClientCredentials) -> bool:
         return (self.cluster, self.export, self.client) == (other.cluster, other.export, other.client)
 
-    def with_contact(self, addresses: Iterable[str], authorities: Iterable[bytes]) -> "ClientCredentials":
+    def with_contact(self, addresses: Iterable[str], authorities: Iterable[bytes]) -> ClientCredentials:
         """Returns the credentials with the addresses and the certificates of CAs that a member has sent."""
         learned = self._replace(fingerprints=tuple(map(fingerprint, authorities)))
         return learned if self.is_pinned else learned._replace(addresses=tuple(sorted(set(addresses))))
 
-    def outdated_by(self, current: "ClientCredentials") -> str:
+    def outdated_by(self, current: ClientCredentials) -> str:
         """Returns why this line may soon find no member, or "". `current` is its `with_contact`."""
         if set(self.fingerprints).isdisjoint(current.fingerprints):
             return "the cluster's CA was rotated"
@@ -107,6 +107,6 @@ def decode(saved: bytes) -> ClientCredentials:
             case (str(), str(), str(), str(), tuple(addresses), tuple(fingerprints), bool(), *_) as fields:
                 if set(map(type, addresses)) == {str} and set(map(type, fingerprints)) == {bytes}:
                     return ClientCredentials(*fields[:_WORD_FIELDS])
-    except (ValueError, msgpack.exceptions.UnpackException):
+    except ValueError, msgpack.exceptions.UnpackException:
         pass
     raise errors.InvalidArgument("the credentials are damaged or cut off: copy them again in full")

@@ -31,7 +31,7 @@ def sign(certificates: bytes, key: bytes, binding: bytes) -> tuple[tuple[bytes, 
         if private.public_key() != chain[0].public_key():
             raise errors.InvalidArgument("the key does not match the first certificate")
         signature = private.sign(_CONTEXT + binding, *_scheme(private.public_key()))
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         raise errors.InvalidArgument(
             "the certificate and its key must be PEM, without a password: RSA, ECDSA or Ed25519"
         ) from None
@@ -43,7 +43,7 @@ def is_proven(chain: Sequence[bytes], signature: bytes, binding: bytes) -> bool:
     try:
         public: Any = x509.load_der_x509_certificate(chain[0]).public_key()
         public.verify(signature, _CONTEXT + binding, *_scheme(public))
-    except (ValueError, UnsupportedAlgorithm, InvalidSignature, x509.InvalidVersion, AttributeError):
+    except ValueError, UnsupportedAlgorithm, InvalidSignature, x509.InvalidVersion, AttributeError:
         return False
     return True
 

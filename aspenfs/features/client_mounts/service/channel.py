@@ -67,7 +67,7 @@ class ClientChannel(PeerChannel):
         attach: Attach,
         address: str,
         tasks: trio.Nursery,
-        ended: Callable[["ClientChannel"], None],
+        ended: Callable[[ClientChannel], None],
         marks: WriteMarks,
     ) -> None:
         super().__init__(stream)

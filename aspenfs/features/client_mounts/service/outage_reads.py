@@ -110,7 +110,7 @@ class ClientOutageReads:
                         await self._follow(tree, answer)
                 except errors.ClusterError:
                     return None
-                except (errors.NotFound, errors.Stale):
+                except errors.NotFound, errors.Stale:
                     pass  # the question stays, for the inode that a deploy may bring
                 except errors.AspenError:
                     if self._is_due(answer):

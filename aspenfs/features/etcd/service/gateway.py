@@ -9,7 +9,7 @@ import base64
 import json
 from collections.abc import AsyncIterator, Awaitable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import parse_qs
 
 import h11
@@ -61,8 +61,6 @@ _PROBES: Final = {f"/{probe}".encode(): checks for probe, checks in _CHECKS.item
 _PLAIN_BASE64: Final = str.maketrans("-_", "+/", "\r\n")
 _JSON: Final = ("content-type", "application/json")
 _TEXT: Final = ("content-type", "text/plain; charset=utf-8")
-
-T = TypeVar("T")
 
 
 def _parse(body: bytes, kind: Any) -> Iterator[Any]:
@@ -255,7 +253,7 @@ class GatewayConnection:
             await send({"error": {"grpc_code": error.code, "http_code": status, "message": error.text}})
         await self._send(h11.EndOfMessage())
 
-    async def _while_connected(self, work: Awaitable[T]) -> T:
+    async def _while_connected[T](self, work: Awaitable[T]) -> T:
         """Returns the result of `work`. If the client leaves first, cancels it and raises ConnectionError."""
         working = asyncio.ensure_future(work)
         leaving = asyncio.create_task(self._wait_for_end())

@@ -65,7 +65,7 @@ class LockService:
             raise EtcdError(StatusCode.UNKNOWN, "election: no leader")
         return pb.LeaderResponse(header=oldest.header, kv=oldest.kvs[0])
 
-    async def observe(self, request: Any) -> AsyncGenerator[Any, None]:
+    async def observe(self, request: Any) -> AsyncGenerator[Any]:
         """Yields the leader's key, and again whenever the leader or its value has changed."""
         shown = None
         revision = 0
@@ -143,7 +143,7 @@ class LockService:
     async def _next_change(self, after: int, **selection: Any) -> int:
         """Waits for a change after a revision, and returns its revision; 0 if the history is compacted."""
 
-        async def requests() -> AsyncGenerator[Any, None]:
+        async def requests() -> AsyncGenerator[Any]:
             yield pb.WatchRequest(create_request={"start_revision": after + 1, **selection})
 
         async with aclosing(watch(self._link, requests())) as responses:

@@ -24,7 +24,7 @@ from ctypes import (
 )
 from functools import cache
 from types import SimpleNamespace
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol
 
 from aspenfs import errors
 
@@ -118,7 +118,7 @@ class _Provider(ctypes.Structure):
     _fields_ = (("source", c_void_p), ("read", c_void_p))
 
 
-Fields: TypeAlias = ctypes.Array[_Field]
+type Fields = ctypes.Array[_Field]
 
 
 class Stream(Protocol):

@@ -34,7 +34,7 @@ _CATCH_UP_S: Final = 0.01  # between two looks at a watch that a request for pro
 
 async def watch(
     link: DaemonLink, requests: AsyncIterator[Any], caller: EtcdCaller | None = None
-) -> AsyncGenerator[Any, None]:
+) -> AsyncGenerator[Any]:
     """Yields the responses of one stream. The watches go on after the client's last request.
 
     Each watch is checked against the rights of `caller`, if there is one.

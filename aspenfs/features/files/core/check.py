@@ -267,7 +267,7 @@ class FilesystemCheck:
                 continue
             try:
                 extent = layout.unpack_extent(key, record.value)
-            except (struct.error, IndexError):
+            except struct.error, IndexError:
                 yield Problem(self.path(ino), f"an extent has an unknown format: {key.hex()}", None)
                 continue
             if extent.offset < end:

@@ -179,7 +179,7 @@ def _call_for_completion(context: click.Context, method: str, **params: Any) -> 
     try:
         with completion_client(context) as client:
             return client.call(method, **params)
-    except (errors.AspenError, Failure):
+    except errors.AspenError, Failure:
         return ControlResponse([], [])  # a completion has no place for an error
 
 

@@ -23,7 +23,7 @@ class ObjectFormat:
         # The groups are the mode, the name and the id in bytes.
         self.tree_entry = re.compile(rb"([0-7]+) ([^\0]*)\0(.{%d})" % id_bytes, re.DOTALL)
 
-    def hash(self, data: bytes = b"") -> "hashlib._Hash":
+    def hash(self, data: bytes = b"") -> hashlib._Hash:
         algorithm = hashlib.sha256 if self.name == "sha256" else hashlib.sha1
         return algorithm(data, usedforsecurity=False)
 

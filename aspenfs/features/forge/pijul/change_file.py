@@ -11,10 +11,10 @@ Its size counts after decompression.
 
 import json
 import struct
-import sys
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
+lazy from compression import zstd
 
 from blake3 import blake3
 
@@ -136,11 +136,6 @@ class _Frames:
     """Decompresses a series of zstd frames, and computes their entries of a seek table."""
 
     def __init__(self) -> None:
-        if sys.version_info >= (3, 14):
-            from compression import zstd
-        else:
-            from backports import zstd
-
         window: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG_MAX}
         self._begin = partial(zstd.ZstdDecompressor, options=window)
         self._error = zstd.ZstdError
@@ -249,5 +244,5 @@ def _replaced_by(metadata: str) -> tuple[bytes, ...]:
     """Returns what an amended or squashed change replaces. Any program may put other data there."""
     try:
         return tuple(filter(None, map(read_name, json.loads(metadata)["replaces"])))
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return ()

@@ -298,7 +298,7 @@ class _Update:
         who = ROOT_USER._replace(host=self._forge.host(), token=BY_MIRROR)
         try:
             await change_refs(self._repository, changes, who, self._forge.clock.time_ns())
-        except (errors.ClusterError, errors.StorageError):
+        except errors.ClusterError, errors.StorageError:
             raise
         except errors.AspenError as error:
             if len(changes) == 1:

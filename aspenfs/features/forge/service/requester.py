@@ -40,7 +40,7 @@ class Requester:
     is_read_only: bool = False
 
     @classmethod
-    def local(cls, service: ForgeService, call: Call, who: Principal, *, is_for_users: bool) -> "Requester":
+    def local(cls, service: ForgeService, call: Call, who: Principal, *, is_for_users: bool) -> Requester:
         """Returns a client of the control socket, or of the users' socket, that acts as `who`."""
         view = service.resources.users if is_for_users else None
         return cls(

@@ -85,6 +85,6 @@ def _signed_by(authority: str, kind: str, wire: bytes) -> serialization.SSHCerti
         ):
             certificate.verify_cert_signature()
             return certificate
-    except (ValueError, InvalidSignature, UnsupportedAlgorithm, NotImplementedError):
+    except ValueError, InvalidSignature, UnsupportedAlgorithm, NotImplementedError:
         pass
     raise errors.AccessDenied("this certificate was not issued by the authority that this host trusts")

@@ -9,7 +9,7 @@ else, on the users' socket and over HTTP, with the rights and bounds of the page
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import cached_property, partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import trio
 
@@ -50,7 +50,6 @@ from aspenfs.host.accounts import getpwnam
 from aspenfs.limits import CONTROL_PAGE_BYTES
 from aspenfs.text import json_bytes
 
-T = TypeVar("T")
 ItemSink = Callable[[Any], Awaitable[None]]
 
 # These bound the requests of everybody but root and the daemon's user.
@@ -106,13 +105,13 @@ class _Request:
     def changes(self) -> PatchChanges:
         return PatchChanges(self.repository, self._git)
 
-    def optional(self, name: str, kind: type[T]) -> T | None:
+    def optional[T](self, name: str, kind: type[T]) -> T | None:
         value = self.params.get(name)
         if value is not None and type(value) is not kind:
             raise errors.InvalidArgument(f"{name} must be {kind.__name__}, not {type(value).__name__}")
         return value
 
-    def get(self, name: str, default: T) -> T:
+    def get[T](self, name: str, default: T) -> T:
         """Returns a parameter, which must have the type of `default`, or `default` if it is missing."""
         value = self.optional(name, type(default))
         return default if value is None else value
@@ -159,7 +158,7 @@ def _uid(user: str) -> int:
         return int(user)
     try:
         return getpwnam(user).pw_uid
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise errors.NotFound(f"this host has no user {user!r}: give a name or a uid") from None
 
 

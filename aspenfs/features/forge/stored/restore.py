@@ -387,5 +387,5 @@ async def _is_protected(old: Repository, live: Repository, change: RefChange) ->
         return False
     try:
         return not await is_ancestor(old, present, wanted)
-    except (errors.NotFound, errors.InvalidArgument):  # the present commit came after the snapshot
+    except errors.NotFound, errors.InvalidArgument:  # the present commit came after the snapshot
         return True

@@ -9,7 +9,7 @@ import posixpath
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Literal, NamedTuple, TypedDict, TypeVar, cast
+from typing import Any, Literal, NamedTuple, TypedDict, cast
 
 from aspenfs import errors
 from aspenfs.features.forge.core.ports import RefChange
@@ -33,8 +33,6 @@ from aspenfs.features.forge.tree.records import (
 from aspenfs.features.forge.tree.takeover import Opener
 from aspenfs.vfs.records import decode
 from aspenfs.vfs.tree import OpenFile
-
-_File = TypeVar("_File", LocalFile, EditorDraft)
 
 # These records are the format of the handover, which daemons of other releases read and write too. A file
 # may have several names and inodes, so it is described once, and they refer to it by its index.
@@ -126,7 +124,7 @@ def describe(
     return dict(handover)
 
 
-def _index_in(indexes: dict[_File, int], file: _File) -> int:
+def _index_in[File: (LocalFile, EditorDraft)](indexes: dict[File, int], file: File) -> int:
     return indexes.setdefault(file, len(indexes))
 
 
@@ -162,7 +160,7 @@ def resume(
     spools = host.take_spools(handover["contents"])
     if spools is None:
         return {}
-    files = list(map(LocalFile.resumed, spools, handover["files"]))
+    files = list(map(LocalFile.resumed, spools, handover["files"], strict=False))
     drafts = list(map(EditorDraft.resumed, handover["drafts"]))
     for place, draft_index in handover["places"]:
         workspace.keep_draft(place, drafts[draft_index])

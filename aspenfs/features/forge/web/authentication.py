@@ -53,7 +53,7 @@ class Visitor:
     service: ForgeService
     who: Principal
     authorizer: Authorizer | None = None
-    again: Callable[[], Awaitable["Visitor"]] | None = None
+    again: Callable[[], Awaitable[Visitor]] | None = None
 
     async def confirm(self, repository: Repository, *, pushes: bool = False) -> Principal:
         """Returns the client's present principal. Raises like `identify`, and NotPermitted if it may no
@@ -210,7 +210,7 @@ def _path(repository: Repository) -> str:
     return f"{_PATH}/{repository.settings.name}"
 
 
-async def visitor(service: ForgeService, request: "HTTPConnection", token: str | None = None) -> Visitor:
+async def visitor(service: ForgeService, request: HTTPConnection, token: str | None = None) -> Visitor:
     """Identifies the client of a request. A `token` from a cookie or form takes precedence over the
     headers. A name and a password that is no token are tried as a login by userpass.
     """
@@ -220,7 +220,7 @@ async def visitor(service: ForgeService, request: "HTTPConnection", token: str |
     return await identify_by_headers(service, peer, request.headers)
 
 
-async def identify_by_headers(service: ForgeService, peer: HttpPeer, headers: "Headers") -> Visitor:
+async def identify_by_headers(service: ForgeService, peer: HttpPeer, headers: Headers) -> Visitor:
     """Identifies a client by a token or a password of userpass. Raises like `identify`."""
     name, secret = _credentials(headers)
     if not name or not secret or secret.startswith(_TOKEN_PREFIXES):
@@ -413,7 +413,7 @@ async def _holder(service: ForgeService, identity: CallerIdentity) -> Principal:
     return service.people.of_entity(person.id, name) if person.id else Principal(NO_UID, frozenset((name,)))
 
 
-def token_in(headers: "Headers") -> str | None:
+def token_in(headers: Headers) -> str | None:
     """Returns the token from X-Vault-Token or an Authorization header, or None.
 
     For Basic it is the password, or the user name if the password is empty. Raises AccessDenied for invalid
@@ -422,7 +422,7 @@ def token_in(headers: "Headers") -> str | None:
     return _credentials(headers)[1]
 
 
-def _credentials(headers: "Headers") -> tuple[str, str | None]:
+def _credentials(headers: Headers) -> tuple[str, str | None]:
     """Returns the user name, which is "" unless Basic has a password too, and what `token_in` returns."""
     if token := headers.get("x-vault-token", "").strip():
         return "", token

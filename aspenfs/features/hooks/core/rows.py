@@ -53,7 +53,7 @@ class HookProgress:
         return bytes(msgpack.packb(asdict(self)))
 
     @classmethod
-    def decode(cls, value: bytes) -> "HookProgress":
+    def decode(cls, value: bytes) -> HookProgress:
         stored = msgpack.unpackb(value)
         return cls(**{field.name: stored[field.name] for field in fields(cls) if field.name in stored})
 

@@ -19,7 +19,7 @@ class TomlTable:
         self._place = f"{place}." if place else ""
 
     @classmethod
-    def parse(cls, text: str) -> "TomlTable":
+    def parse(cls, text: str) -> TomlTable:
         try:
             return cls(tomllib.loads(text))
         except ValueError as error:
@@ -30,15 +30,15 @@ class TomlTable:
     def refusal(self, name: str, cause: str) -> errors.InvalidArgument:
         return errors.InvalidArgument(f"{self._place}{repr(name)[1:-1]}: {cause}")
 
-    def only(self, *names: str) -> "TomlTable":
+    def only(self, *names: str) -> TomlTable:
         if unknown := self.values.keys() - names:
             raise self.refusal(min(unknown), f"no such field; the fields are {', '.join(names)}")
         return self
 
-    def table(self, name: str) -> "TomlTable":
+    def table(self, name: str) -> TomlTable:
         return TomlTable(self.values.get(name, {}), self._place + name)
 
-    def tables(self, name: str) -> list["TomlTable"]:
+    def tables(self, name: str) -> list[TomlTable]:
         if not isinstance(entries := self.values.get(name, []), list):
             raise self.refusal(name, f"must be written [[{name}]]")
         return [TomlTable(entry, name) for entry in entries]

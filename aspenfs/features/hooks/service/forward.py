@@ -85,7 +85,7 @@ class ForwardLink:
                 *msgpack.unpackb(zlib.decompressobj().decompress(packed, _TICKET_BYTES_MAX))
             )
             self._addresses, self._context = list(addresses.parse_all(ticket.addresses)), _context(ticket)
-        except (ValueError, TypeError, AttributeError, zlib.error, ssl.SSLError, errors.InvalidArgument):
+        except ValueError, TypeError, AttributeError, zlib.error, ssl.SSLError, errors.InvalidArgument:
             raise errors.NotPermitted(
                 "the secret is not a complete ticket from `aspen hook ticket create`"
             ) from None

@@ -9,7 +9,7 @@ import os
 import shlex
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -29,7 +29,6 @@ from aspenfs.features.topics.api import KEY_BYTES_MAX, TopicMessage, Topics
 from aspenfs.host.periodic import repeat
 from aspenfs.outgoing.url import Url, is_proxy, parse_url
 
-T = TypeVar("T")
 Deliver = Callable[[HookDelivery], Awaitable[DeliveryOutcome]]
 
 _THREADS_MAX: Final = 4  # of our own: a disk that hangs must not take those that commits need
@@ -197,7 +196,7 @@ class HookHandlers:
         except errors.Sealed:
             webhook.forget_identities()
             raise errors.NotPermitted("the secrets are not available: see `aspen secrets status`") from None
-        except (errors.NotFound, errors.InvalidArgument, errors.NotSupported, errors.AccessDenied):
+        except errors.NotFound, errors.InvalidArgument, errors.NotSupported, errors.AccessDenied:
             value = None
         # A file that an editor has saved may begin with a byte order mark.
         text = value.removeprefix("\ufeff").strip() if isinstance(value, str) else ""
@@ -207,7 +206,7 @@ class HookHandlers:
             )
         return text
 
-    async def _in_thread(self, threads: trio.CapacityLimiter, what: str, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, threads: trio.CapacityLimiter, what: str, work: Callable[[], T]) -> T:
         """Runs blocking `work` in a thread. Raises NotPermitted, which names `what`, if it takes too long."""
         with trio.move_on_after(_BLOCKED_S):
             return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=threads)

@@ -112,7 +112,7 @@ class HookScheduler:
             self._refusals[name] = one_line(str(refusal))
             await ownership.release(name)
             return _SELDOM_S if ownership.silence_s(name) > _EAGER_S else _AGAIN_S
-        except (errors.Stale, errors.NotFound):
+        except errors.Stale, errors.NotFound:
             pass  # the hook was changed or removed meanwhile
         return None
 

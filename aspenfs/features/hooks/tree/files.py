@@ -158,7 +158,7 @@ class HookFiles:
         times_ns = (text.time_ns,) * 3  # atime, mtime and ctime
         return Attr(ino, stat.S_IFREG | 0o600, 1, *self._owner, 0, size, blocks, *times_ns)
 
-    def open(self, ino: int, flags: int, caller: Caller) -> "OpenHookFile":
+    def open(self, ino: int, flags: int, caller: Caller) -> OpenHookFile:
         self._check(caller)
         if ino == SUBDIRECTORY:
             raise errors.IsADirectory(ino)

@@ -56,7 +56,7 @@ class LockRunner:
         self._title = title
         self._holder = os.getpid()
 
-    def __enter__(self) -> "LockRunner":
+    def __enter__(self) -> LockRunner:
         self._signals = BlockedSignals()
         main = threading.get_ident()
         self._claim.start(lambda: signal.pthread_kill(main, signal.SIGCHLD))

@@ -10,7 +10,7 @@ and other tasks run between two pages.
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, nullcontext, suppress
 from itertools import chain, islice
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -56,7 +56,6 @@ _TARGETS = {
     "version": types.VERSION,
 }
 
-T = TypeVar("T")
 StoredKey = tuple[bytes, Record | None]  # a key with its prefix `k/`, and its row if it exists
 
 
@@ -90,7 +89,7 @@ def kv_commands(
 # --- checking of parameters ---
 
 
-def param(params: Mapping[str, Any], name: str, kind: type[T], default: T | None = None) -> T:
+def param[T](params: Mapping[str, Any], name: str, kind: type[T], default: T | None = None) -> T:
     value = params.get(name, default)
     if type(value) is not kind:
         raise errors.InvalidArgument(f"{name} must be {kind.__name__}, not {type(value).__name__}")
@@ -175,7 +174,7 @@ def _operation(body: Any) -> Operation:
             )
 
 
-def _several(params: Mapping[str, Any], name: str, read: Callable[[Any], T]) -> list[T]:
+def _several[T](params: Mapping[str, Any], name: str, read: Callable[[Any], T]) -> list[T]:
     """Parses the list of compares or operations in the parameter `name`, each by `read`."""
     if name not in params:
         return []

@@ -217,7 +217,7 @@ class _UserKeys:
             holds = result.responses[0] is None  # a repeated request gets the first attempt's branch
             ran = then if holds else else_
             responses = result.responses[1 : 1 + len(ran)]
-            if len(responses) != len(ran) or not all(map(_answers, ran, responses)):
+            if len(responses) != len(ran) or not all(map(_answers, ran, responses, strict=False)):
                 raise errors.InvalidArgument("this sequence number was already used by another transaction")
             return TxnResult(result.revision, holds, responses)
         raise AssertionError("Retry raises Conflict")

@@ -123,7 +123,7 @@ class KeyDirectory(Node):
     async def find(self, name: bytes, caller: Caller | None) -> Node:
         return await self._keys.whole(lambda: self._child(name))
 
-    def _child(self, name: bytes) -> "KeyDirectory | KeyFile":
+    def _child(self, name: bytes) -> KeyDirectory | KeyFile:
         key, prefix = self._keys.space.try_child(self._inode, name) or (None, None)
         if prefix is not None:
             with suppress(errors.NotFound):

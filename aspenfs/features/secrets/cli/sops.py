@@ -67,7 +67,7 @@ class _File:
     format: str
 
     @classmethod
-    def of(cls, name: str, input_type: str | None, called: str | None = None) -> "_File":
+    def of(cls, name: str, input_type: str | None, called: str | None = None) -> _File:
         """Finds a file's format: by --input-type, or else by its name or that of --filename-override."""
         if name == "-" and not (input_type or called):
             raise click.UsageError("the format of stdin is unknown: use --input-type")
@@ -92,7 +92,7 @@ class _File:
 
 
 @contextlib.contextmanager
-def _named(name: str) -> Generator[None, None, None]:
+def _named(name: str) -> Generator[None]:
     """Prefixes the errors raised in the block with the file name `name`."""
     try:
         yield
@@ -292,7 +292,7 @@ def _extracted(data: Any, path: str, format: str) -> bytes:
     for part in _parts(path):
         try:
             data = data[part]
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             raise errors.NotFound(f"{part!r} was not found in the file") from None
     if isinstance(data, Mapping | list):
         return formats.write(format, data)
@@ -308,7 +308,7 @@ def _parts(path: str) -> Sequence[str | int]:
     """Parses an --extract path such as ["a"][0] into its keys and indexes."""
     try:
         parts = [ast.literal_eval(text) for text in _PART.findall(path)]
-    except (ValueError, SyntaxError):
+    except ValueError, SyntaxError:
         parts = []
     if not parts or _PART.sub("", path).strip():
         raise click.UsageError(

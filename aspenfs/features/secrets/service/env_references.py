@@ -23,7 +23,7 @@ _AS_TEXT: Final = "or put the value in single quotes to keep it as text"
 class EnvReference(NamedTuple):
     name: str
     operator: str  # empty for ${NAME}
-    argument: Sequence["str | EnvReference"]
+    argument: Sequence[str | EnvReference]
 
 
 def parse_references(value: str) -> list[str | EnvReference]:

@@ -135,7 +135,7 @@ class CertificateRenewer:
             for path, place in places.items():
                 try:
                     await step(path, *place)
-                except (errors.Conflict, errors.NotFound, errors.Corrupt):
+                except errors.Conflict, errors.NotFound, errors.Corrupt:
                     # Another node was first, or the row is damaged, which `aspen check` reports.
                     self._outdated.add(path)
         recurring.RENEWALS.keep_only(

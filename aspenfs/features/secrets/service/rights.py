@@ -61,7 +61,7 @@ class SecretRights(ResourceRights):
         values, listing = ("data/", "metadata/") if at.is_versioned else ("", "")
         try:
             await engine.handle(SecretsRequest(SecretsOperation.LIST, listing + at.name))
-        except (errors.NotFound, errors.InvalidArgument):
+        except errors.NotFound, errors.InvalidArgument:
             return None
         return NamedFolder(folder, await engine.exists(values + at.name))
 

@@ -33,7 +33,7 @@ class SecretChanges(ChangeSource):
     async def entry(self, ino: int, name: bytes) -> Entry | None:
         try:
             view_stat = await self._inodes.find_unaudited(ino, self._path(ino, name))
-        except (errors.NotFound, errors.NameTooLong):
+        except errors.NotFound, errors.NameTooLong:
             return None
         if view_stat.is_way:
             return Entry(0, view_stat.mode, _WAY)

@@ -36,7 +36,7 @@ class Reservations:
         self.held = held
         self._new_handle = new_handle
 
-    def for_client(self) -> "Reservations":
+    def for_client(self) -> Reservations:
         return Reservations(self._manager, {}, self._new_handle)
 
     def _lock(self, handle: int, pid: int = 0) -> Lock:

@@ -6,7 +6,7 @@ For `.env/team/kv/app`, `Views.at` returns the view of environment files for the
 
 import stat
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core.policies.policy import Acl
@@ -36,7 +36,6 @@ _NO_RIGHTS: Final = Acl([])
 ViewFactory = Callable[[areas.ViewContext], EngineView]
 # Takes a client's token that is no longer valid, and returns whether a login has replaced it in time.
 LoginWait = Callable[[str | None], Awaitable[bool]]
-_Result = TypeVar("_Result")
 
 
 class UserPath(NamedTuple):
@@ -101,7 +100,7 @@ class Views:
     def set_login_wait(self, wait: LoginWait | None) -> None:
         self._wait_for_login = wait
 
-    async def _as_client(self, action: Callable[[CallerCredentials], Awaitable[_Result]]) -> _Result:
+    async def _as_client[Result](self, action: Callable[[CallerCredentials], Awaitable[Result]]) -> Result:
         """Runs `action` with the client's token, and again with the next one if that was spent or had ended.
 
         One call can need several uses of a token, so the client could not simply repeat it.

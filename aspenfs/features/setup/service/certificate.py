@@ -71,7 +71,7 @@ class HostCertificate:
         """Renews the certificate if it is due. After a refusal, returns the seconds until the next try."""
         try:
             await self.issue(only_if_due=True)
-        except (errors.SyncFailed, errors.Closed):
+        except errors.SyncFailed, errors.Closed:
             raise
         except (errors.AspenError, OSError) as error:
             self._failure = str(error) or type(error).__name__

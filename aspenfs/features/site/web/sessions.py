@@ -65,7 +65,7 @@ class SessionCookies:
             if term != self._keys.term or not salt.startswith(_MARK):
                 return None
             token = (await self._cipher(term, salt)).decrypt(_NONCE, data[_HEAD.size :], data[: _HEAD.size])
-        except (ValueError, struct.error, InvalidTag):
+        except ValueError, struct.error, InvalidTag:
             return None
         return token.decode() if self._clock.time_ns() < end_s * 10**9 else None
 

@@ -49,7 +49,7 @@ class WebPage:
     script: str = ""
     fetches: bool = False
 
-    def refused(self, error: errors.AspenError) -> "WebPage":
+    def refused(self, error: errors.AspenError) -> WebPage:
         """Returns the same page with an error message and status. Its template refills the form with the
         input.
         """

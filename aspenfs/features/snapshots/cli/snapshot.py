@@ -94,7 +94,7 @@ def _in_this_zone(name: str | None) -> str | None:
         return name
     try:
         return f"@{datetime.fromtimestamp(time_ns // 10**9, UTC).astimezone().isoformat()}"
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return name
 
 

@@ -263,7 +263,7 @@ class HistorySurvey:
         return choice._replace(moments=sorted(set(choice.moments).difference(saved)))
 
     async def _add_all(
-        self, candidates: "_Candidates", pending: dict[int, Version], exempt_inodes: Collection[int]
+        self, candidates: _Candidates, pending: dict[int, Version], exempt_inodes: Collection[int]
     ) -> None:
         while pending:
             ino, version = pending.popitem()
@@ -271,7 +271,7 @@ class HistorySurvey:
             if pending and not len(pending) % _ENTRIES_A_STEP:
                 await self._chunks.yield_to_loop()
 
-    async def _take(self, candidates: "_Candidates", wanted_bytes: int, moment_count_max: int) -> Choice:
+    async def _take(self, candidates: _Candidates, wanted_bytes: int, moment_count_max: int) -> Choice:
         exempt_versions = []
         size = 0
         for version in sorted(candidates.exempt, reverse=True):

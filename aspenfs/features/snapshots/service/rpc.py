@@ -28,7 +28,7 @@ pruning.resume
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.control.command import Call, Command, PerCall, when_given
@@ -44,14 +44,13 @@ from aspenfs.state_machine.types import absent, delete, exists, put
 from aspenfs.stored.actions import OF_RESTORES, SKIPPED, UNCHANGED
 from aspenfs.stored.job import Diff, PresentRows, Report, Restore, shown
 
-T = TypeVar("T")
 _RESTORE_FLAGS: Final = "overwrite", "delete", "dry_run", "verbose"
 _NO_SECRETS: Final = (
     "snapshots do not include secrets: `aspen secrets get --version` reads an earlier version of one"
 )
 
 
-def param(call: Call, name: str, kind: type[T], *, is_optional: bool = True) -> T | None:
+def param[T](call: Call, name: str, kind: type[T], *, is_optional: bool = True) -> T | None:
     value = call.params.get(name)
     if (value is None and is_optional) or type(value) is kind:
         return value

@@ -31,7 +31,7 @@ class Burst:
         awaited = [job for job in listing["jobs"] if self._awaits(job)]  # it must see every job
         return bool(awaited) or listing["settling"]
 
-    def _awaits(self, job: "NextJob") -> bool:
+    def _awaits(self, job: NextJob) -> bool:
         is_newer = job["offset"] >= self._ends[job["lane"]]
         if is_newer:
             return False
@@ -64,6 +64,6 @@ class Burst:
                 name="JobsFailing",
             )
 
-    def _next_jobs(self, link: TopicClient) -> "NextJobs":
+    def _next_jobs(self, link: TopicClient) -> NextJobs:
         listing: NextJobs = link.call("next_jobs", group=self._group).result
         return listing

@@ -90,10 +90,10 @@ def removal(
             if is_urgent or hour.expiry_ms <= now_ms:
                 finished_ends = hour.ends
             else:
-                ends = list(map(min, ends, hour.lowest))
+                ends = list(map(min, ends, hour.lowest, strict=False))
                 due_ms = min(due_ms, hour.expiry_ms)
-        ends = list(map(min, ends, finished_ends, (lane.next for lane in group.lanes)))
-    ends = list(map(max, ends, firsts))
+        ends = list(map(min, ends, finished_ends, (lane.next for lane in group.lanes), strict=False))
+    ends = list(map(max, ends, firsts, strict=False))
     uncopied = sum(len(group.pending) + group.parked - group.copies for group in groups)
     if is_urgent and 2 * uncopied > sum(ends) - sum(firsts):
         # The copies could take more space than the removal frees, so it stops at the first unfinished job.

@@ -7,7 +7,7 @@ says what follows it in a key, and then what the row holds.
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from struct import Struct
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -54,7 +54,6 @@ _OLD_PENDING_FIELDS: Final = 5  # of a `PendingMessage`, below feature level 11
 _UNTIMED_JOB_FIELDS: Final = 7  # of a `PendingMessage` without the times of feature level 12
 _SEGMENT_HEAD_BYTES: Final = 11  # the array's header, FORMAT and time_ns
 
-_Value = TypeVar("_Value")
 _packer = msgpack.Packer()
 
 
@@ -111,7 +110,7 @@ def pack(*fields: Any) -> bytes:
     return packed
 
 
-def _decoded(value: bytes, make: Callable[..., _Value]) -> _Value:
+def _decoded[Value](value: bytes, make: Callable[..., Value]) -> Value:
     try:
         form, *fields = msgpack.unpackb(value, use_list=False)
         if form != FORMAT:

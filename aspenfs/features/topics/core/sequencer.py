@@ -254,7 +254,7 @@ class Sequencer:
                     raise
                 no_space = str(error) or "the disk is full"
                 continue
-            except (errors.TxnTooLarge, errors.TooLarge):
+            except errors.TxnTooLarge, errors.TooLarge:
                 if limit == 1 and not leases_ahead:
                     raise
                 limit = max(1, limit // 2)

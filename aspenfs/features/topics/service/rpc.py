@@ -198,7 +198,7 @@ class _Methods:
                 return False
             caller = _caller(params.get("producer"), client)
             return self._topics.start_publish(answer, caller=caller, **{**params, "messages": batch})
-        except (KeyError, TypeError, errors.AspenError):
+        except KeyError, TypeError, errors.AspenError:
             return False
 
     async def read(self, topic: str, offsets: Any, limit: int = 1, wait_ms: int = 0, id: int = 0) -> Any:

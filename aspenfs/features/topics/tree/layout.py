@@ -124,7 +124,7 @@ class TopicPath(NamedTuple):
         return topic
 
     @property
-    def parent(self) -> "TopicPath":
+    def parent(self) -> TopicPath:
         """The parent of this path, which must be a directory."""
         if self.kind in (TopicPathKind.ROOT, TopicPathKind.TOPIC):
             return TopicPath(TopicPathKind.ROOT)

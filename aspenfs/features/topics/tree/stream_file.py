@@ -99,7 +99,7 @@ class TopicStreamFile(OpenFile):
             await self._catalog.store.committed(self._catalog.store.revision)
         return data
 
-    def opened(self) -> "TopicStreamFile":
+    def opened(self) -> TopicStreamFile:
         self._handles += 1
         return self
 

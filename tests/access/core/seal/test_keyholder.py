@@ -16,7 +16,7 @@ def founded(shares: int = 5, threshold: int = 3) -> tuple[KeyHolder, GeneratedKe
     return holder, holder.found(shares, threshold)
 
 
-def offer(holder: KeyHolder, made: GeneratedKeys, shares: "list[bytes]", threshold: int = 3) -> list[int]:
+def offer(holder: KeyHolder, made: GeneratedKeys, shares: list[bytes], threshold: int = 3) -> list[int]:
     return [holder.offer_share(share, threshold, made.root, made.keyring) for share in shares]
 
 

@@ -127,7 +127,7 @@ def test_damaged_frames_raise_nothing_but_a_refusal() -> None:
                 call = decode(bytes(payload))
                 assert protocol.weight(call.name, call.arguments, len(payload)) > 0
             outcomes["accepted"] += 1
-        except (errors.ProtocolError, errors.NotSupported):
+        except errors.ProtocolError, errors.NotSupported:
             outcomes["refused"] += 1
     assert outcomes["refused"] > outcomes["accepted"] > 0
 

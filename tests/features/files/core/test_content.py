@@ -16,7 +16,7 @@ from tests.support.sizes import sized
 KIB = 1024
 
 
-async def new_file(setup: Setup, name: bytes = b"f") -> tuple[int, "object"]:
+async def new_file(setup: Setup, name: bytes = b"f") -> tuple[int, object]:
     attr, handle = await setup.tree.create(1, name, 0o644, 2, CALLER)
     return attr.ino, handle
 

@@ -28,7 +28,7 @@ class File:
         self.model = bytearray()
 
     @classmethod
-    async def make(cls, setup: Setup, name: bytes = b"f") -> "File":
+    async def make(cls, setup: Setup, name: bytes = b"f") -> File:
         attr, handle = await setup.tree.create(1, name, 0o644, os.O_RDWR, CALLER)
         assert isinstance(handle, OpenInode)
         return cls(setup, attr, handle)
@@ -49,7 +49,7 @@ class File:
             end = min(at + length, len(self.model))
             self.model[at:end] = bytes(max(0, end - at))
 
-    async def copy_to(self, other: "File", start: int, at: int, length: int) -> int:
+    async def copy_to(self, other: File, start: int, at: int, length: int) -> int:
         data = bytes(self.model[start : start + length])
         copied = await self.handle.copy(start, other.handle, at, length, False)
         assert copied == len(data)

@@ -68,7 +68,7 @@ def test_a_damaged_file_is_refused_unless_all_that_is_hashed_is_intact(seed):
             try:
                 found = await verified(sample._replace(data=damaged(dice, sample.data)))
                 assert found == await verified(sample)
-            except (errors.InvalidArgument, errors.TooLarge):
+            except errors.InvalidArgument, errors.TooLarge:
                 refused += 1
             with suppress(errors.InvalidArgument):  # a damaged header with the right hash
                 await verified(packed(damaged(dice, first_section(needs=[ADD], replaces=[EDIT]))))

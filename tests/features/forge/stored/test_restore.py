@@ -37,7 +37,7 @@ class Client:
 class Taken(Hosted):
     """The repository r with the branches main and secret, and a snapshot of it after `snapshot`."""
 
-    async def start(self) -> "Taken":
+    async def start(self) -> Taken:
         await self.create()
         await self.push("main", FIRST)
         await self.push("secret", SECRET)

@@ -33,7 +33,7 @@ class Shell:
     def json(self, *arguments: str, stdin: bytes = b"", code: int = 0) -> Any:
         return [json.loads(line) for line in self.out(*arguments, stdin=stdin, code=code).splitlines()]
 
-    def process(self, *arguments: str | bytes, variables=(), **options: Any) -> "subprocess.Popen[bytes]":
+    def process(self, *arguments: str | bytes, variables=(), **options: Any) -> subprocess.Popen[bytes]:
         command = [sys.executable, "-c", "from aspenfs.cli.start import main; main()"]
         environment = os.environ | {"ASPEN_STATE_DIR": str(self.directory)} | dict(variables)
         return subprocess.Popen(

@@ -89,7 +89,7 @@ FAMILY = f"{CHILD} & read go; (setsid {CHILD} &); read go; echo $PPID; read go; 
 def is_running(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] != b"Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

@@ -39,7 +39,7 @@ async def walk(kv: KVSetup, names: list[bytes]) -> list:
     for name in names:
         try:
             steps.append((parent, name, await kv.tree.lookup(parent, name)))
-        except (errors.NotFound, errors.NotADirectory):
+        except errors.NotFound, errors.NotADirectory:
             return [*steps, (parent, name, None)]
         parent = steps[-1][2].ino
     return steps

@@ -55,7 +55,7 @@ class User:
         self.api, self.tree = api, tree
         self.uid, self.gid, self.pid, self.umask = uid, uid, os.getpid(), 0o077
 
-    async def other(self, rules: dict[str, str]) -> "User":
+    async def other(self, rules: dict[str, str]) -> User:
         """A new user. `rules`: capabilities, separated by blanks, by policy path."""
         uid = 1000 + self.api.store.revision
         policy = {"path": {path: {"capabilities": words.split()} for path, words in rules.items()}}

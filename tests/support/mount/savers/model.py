@@ -98,7 +98,7 @@ class Call(NamedTuple):
 class File:
     """`links` are the files that are this one on a disk. `lockers` may lock all of it exclusively."""
 
-    links: list["File"] = field(default_factory=list)
+    links: list[File] = field(default_factory=list)
     lockers: set = field(default_factory=set)
     keys: set = field(default_factory=lambda: {object()})  # its own, and those that it has replaced
     has_namesake: bool = False  # another file was open under its name when it was made

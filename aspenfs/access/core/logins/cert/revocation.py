@@ -82,7 +82,7 @@ def _serials(text: str) -> bytes:
     try:
         crls = [x509.load_der_x509_crl(block.der) for block in pem.blocks(text, "crl")]
         return b" %b " % b" ".join(b"%d" % revoked.serial_number for crl in crls for revoked in crl)
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise errors.InvalidArgument("crl: must be a CRL in PEM format") from None
 
 

@@ -133,7 +133,7 @@ def _check_source(prefix: str, url: str, ca_pem: str) -> None:
     try:
         if ca_pem:
             x509.load_pem_x509_certificates(ca_pem.encode("ascii"))
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise errors.InvalidArgument(f"{prefix}_ca_pem: contains no PEM certificates") from None
 
 

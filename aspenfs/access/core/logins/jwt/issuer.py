@@ -10,7 +10,7 @@ stranger's token causes would then write to the log.
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core.logins.jwt import signatures
@@ -26,7 +26,6 @@ KEPT_NS: Final = 24 * 3600 * 10**9  # for so long a copy is used while the issue
 
 UNREACHABLE: Final = "the provider cannot be reached: try again later; the cause is in the audit trail"
 
-Value = TypeVar("Value")
 Keys = Sequence[signatures.VerificationKey]
 
 
@@ -40,7 +39,7 @@ class Provider(NamedTuple):
     wants_secret_in_form: bool
 
 
-class _Cached(Generic[Value]):
+class _Cached[Value]:
     """The last good result of `load`. `fault` says why the last attempt has failed, if it has."""
 
     def __init__(self, context: MethodContext, load: Callable[[], Awaitable[Value]]) -> None:

@@ -6,7 +6,7 @@ member, which finds it in the table of slots, and answers with the directory in 
 
 import os
 from collections.abc import Awaitable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import FILES
@@ -28,7 +28,6 @@ from aspenfs.features.client_mounts.service.session import Opened
 from aspenfs.features.client_mounts.tree.changes import WITH_INODE
 from aspenfs.features.secrets.api import SecretWriter
 
-T = TypeVar("T")
 _SHOWS_BYTES: Final = frozenset({"lookup", "lookup_all", "listing", "getattr", "open", "read", "seek"})
 _MODULES: Final = attributes, content, locks, lookups, names, opens, sessions, watches
 # Maps a call's name to the function that runs it.
@@ -45,7 +44,7 @@ def run(call: ClientCall) -> Awaitable[Any]:
     return running if table is None or call.wire.name not in _SHOWS_BYTES else _committed(call, running)
 
 
-async def _committed(call: ClientCall, running: Awaitable[T]) -> T:
+async def _committed[T](call: ClientCall, running: Awaitable[T]) -> T:
     """Holds an answer back until what it shows of other programs' writes is committed. The client
     outlives this member, and would otherwise see a file shrink until their writer has repeated them.
     """
@@ -82,7 +81,7 @@ async def _answer_again(call: ClientCall, result: Any) -> Any:
             else:
                 await call.directory(known, SEARCH)
                 attr = await known.scope.tree.lookup_by(known.ino, arguments.name, call.user)
-        except (errors.NotFound, errors.Stale):
+        except errors.NotFound, errors.Stale:
             # After ESTALE the kernel would create the file once more.
             kind = errors.Lost if name == "create" and arguments.flags & os.O_EXCL else errors.Stale
             raise kind("the file that this call created has been removed") from None

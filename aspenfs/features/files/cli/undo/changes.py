@@ -74,7 +74,7 @@ class Changes:
         """Raises Skip or OSError, after which the step has changed nothing."""
         try:
             self._apply(step)
-        except (Skip, OSError):
+        except Skip, OSError:
             self.without_group -= {pair.path for pair in step.pairs}
             raise
         finally:
@@ -201,7 +201,7 @@ class Changes:
             present = Attributes.of(self._live, inode)
             try:
                 set_attributes(self._live, inode, self._wanted(pair, present.gid))
-            except (OSError, Skip):
+            except OSError, Skip:
                 with suppress(OSError, Skip):
                     set_attributes(self._live, inode, present)
                 raise

@@ -22,7 +22,7 @@ class Amount(NamedTuple):
     inodes: int
 
     @classmethod
-    def of(cls, infos: Iterable[Stat]) -> "Amount":
+    def of(cls, infos: Iterable[Stat]) -> Amount:
         inodes = {info.st_ino: info for info in infos}.values()
         sizes = (min(info.st_size, info.st_blocks * 512) for info in inodes if is_file(info))
         return cls(sum(sizes), len(inodes))

@@ -22,7 +22,7 @@ class QuotaAmount(NamedTuple):
     bytes: int = 0
     inodes: int = 0
 
-    def plus(self, other: "QuotaAmount", times: int = 1) -> "QuotaAmount":
+    def plus(self, other: QuotaAmount, times: int = 1) -> QuotaAmount:
         return QuotaAmount(self.bytes + times * other.bytes, self.inodes + times * other.inodes)
 
 

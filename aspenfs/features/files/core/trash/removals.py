@@ -57,7 +57,7 @@ class RestorableItem(NamedTuple):
     modified_ns: int
 
     @classmethod
-    def of(cls, item: TrashItem, parent: int, inode: Inode) -> "RestorableItem":
+    def of(cls, item: TrashItem, parent: int, inode: Inode) -> RestorableItem:
         return cls(item, parent, inode.birth_time, inode.mtime)
 
 

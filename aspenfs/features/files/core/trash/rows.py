@@ -37,7 +37,7 @@ class Remover(NamedTuple):
         return self.id << 8 | self.is_command << 1 | self.is_writer
 
     @classmethod
-    def unpack(cls, packed: int, uid: int | None = None) -> "Remover":
+    def unpack(cls, packed: int, uid: int | None = None) -> Remover:
         return cls(packed >> 8, bool(packed & 2), bool(packed & 1), uid)
 
 

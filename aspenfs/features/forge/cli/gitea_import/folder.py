@@ -35,7 +35,7 @@ def file_name(text: str) -> str:
 
 
 @contextmanager
-def private_folder(path: str) -> Iterator["Folder"]:
+def private_folder(path: str) -> Iterator[Folder]:
     """Opens a folder, and creates it if it is missing. Raises Failure if others have access to it.
 
     The mode of an existing folder is not changed, since it may be a home directory or /tmp.
@@ -64,7 +64,7 @@ class Folder:
         self.path = path
 
     @contextmanager
-    def locked(self, parts: Parts) -> Iterator["Folder"]:
+    def locked(self, parts: Parts) -> Iterator[Folder]:
         """Opens or creates a folder below this one, and keeps other imports out of it."""
         path = self._path_of(parts)
         with ExitStack() as stack:

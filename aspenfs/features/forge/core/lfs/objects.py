@@ -85,7 +85,7 @@ class LfsObjects:
         record = self.store.get(self.key(oid))
         return None if record is None else read_object(record.value)
 
-    def open(self, pointer: Pointer) -> "LfsReader | None":
+    def open(self, pointer: Pointer) -> LfsReader | None:
         """Returns a reader for the object of a pointer, or None if the repository does not hold it."""
         stored = self.find(pointer.oid)
         return LfsReader(self, stored) if stored is not None and stored.size == pointer.size else None

@@ -65,7 +65,7 @@ class GcCoordinator:
         row = put(self._key, msgpack.packb(asdict(state)))
         return (await self._store.txn([self._alive, *compares], [row, *more])).succeeded
 
-    async def begin(self, now_ns: int) -> "GcRun":
+    async def begin(self, now_ns: int) -> GcRun:
         """Starts a gc run, which supersedes any earlier run, even one that is still working.
 
         Raises Conflict if another run started at the same moment, or if the repository was deleted.

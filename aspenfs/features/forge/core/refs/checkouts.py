@@ -32,7 +32,7 @@ class CheckedOut(NamedTuple):
     digest: bytes
     time_ns: int
 
-    def has_same_files(self, other: "CheckedOut") -> bool:
+    def has_same_files(self, other: CheckedOut) -> bool:
         return self.tree == other.tree and self.digest == other.digest
 
 

@@ -187,7 +187,7 @@ class TrackerItem(NamedTuple):
     def mark(self, kind: str) -> str:
         return next((mark.removeprefix(kind) for mark in self.marks if mark.startswith(kind)), "")
 
-    def with_mark(self, kind: str, value: str) -> "TrackerItem":
+    def with_mark(self, kind: str, value: str) -> TrackerItem:
         """Returns the patch with that mark replaced, or removed if `value` is empty."""
         others = tuple(mark for mark in self.marks if not mark.startswith(kind))
         return self._replace(marks=(*others, kind + value) if value else others)
@@ -196,31 +196,31 @@ class TrackerItem(NamedTuple):
         value = self.mark(kind)
         return json.loads(value) if value else []
 
-    def _with_listed(self, kind: str, entries: list[list[Any]]) -> "TrackerItem":
+    def _with_listed(self, kind: str, entries: list[list[Any]]) -> TrackerItem:
         return self.with_mark(kind, json.dumps(entries, separators=(",", ":")) if entries else "")
 
-    def with_tip(self, approval: Review, tip: str) -> "TrackerItem":
+    def with_tip(self, approval: Review, tip: str) -> TrackerItem:
         """Returns the patch with the `tip_at` of a new approval, and without those of former reviews."""
         tips = {review: self.tip_at(review) for review in self.reviews} | {approval: tip}
         entries = [[review.author, review.created_ns, commit] for review, commit in tips.items() if commit]
         return self._with_listed(TIPS_MARK, entries)
 
-    def with_outgrown(self, approvals: Iterable[Review]) -> "TrackerItem":
+    def with_outgrown(self, approvals: Iterable[Review]) -> TrackerItem:
         return self._with_listed(OUTGROWN_MARK, [[review.author, review.created_ns] for review in approvals])
 
-    def with_pushers(self, names: Iterable[str]) -> "TrackerItem":
+    def with_pushers(self, names: Iterable[str]) -> TrackerItem:
         """Returns the patch with further authors of its latest revision."""
         added = [[len(self.revisions), name] for name in sorted(names)]
         return self._with_listed(PUSHERS_MARK, self._listed(PUSHERS_MARK) + added)
 
-    def with_draft(self, is_draft: bool) -> "TrackerItem":
+    def with_draft(self, is_draft: bool) -> TrackerItem:
         return self.with_mark(DRAFT_MARK, "yes" if is_draft else "")
 
-    def with_rebases(self, numbers: Iterable[int]) -> "TrackerItem":
+    def with_rebases(self, numbers: Iterable[int]) -> TrackerItem:
         listed = ",".join(map(str, sorted(numbers)))
         return self.with_mark(REBASES_MARK, f"{self.branch} {listed}" if listed else "")
 
-    def with_requested_reviewers(self, names: Iterable[str]) -> "TrackerItem":
+    def with_requested_reviewers(self, names: Iterable[str]) -> TrackerItem:
         return self.with_mark(REVIEWERS_MARK, ",".join(sorted(names)))
 
     @property

@@ -36,7 +36,7 @@ class OwnCommits:
         self.head = head
         self.links: dict[bytes, CommitLinks] = {}  # by commit, each after its parents; `read` fills it
 
-    async def read(self) -> "OwnCommits":
+    async def read(self) -> OwnCommits:
         candidates = {}
         for commit in await commits_between(self._repository, self._tip, self.head, OWN_COMMITS_MAX):
             candidates[commit] = await read_links(self._repository, commit)

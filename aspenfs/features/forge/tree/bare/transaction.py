@@ -139,7 +139,7 @@ class RefTransaction:
         """After a refusal in the block, takes back the changes that git will report as rejected with it."""
         try:
             yield
-        except (errors.ClusterError, errors.StorageError):
+        except errors.ClusterError, errors.StorageError:
             raise
         except errors.AspenError:
             while self._unreported:

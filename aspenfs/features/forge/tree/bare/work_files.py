@@ -180,7 +180,7 @@ class WorkFiles:
         value = repository.refs.get(ref)
         try:
             is_reset = not value or (base and await is_ancestor(repository, value, base))
-        except (errors.NotFound, errors.InvalidArgument):  # the base has been pruned
+        except errors.NotFound, errors.InvalidArgument:  # the base has been pruned
             is_reset = False
             base = b""
         if not is_reset:

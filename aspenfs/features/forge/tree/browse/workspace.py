@@ -5,7 +5,7 @@ limits.
 from collections import Counter
 from collections.abc import Hashable
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from aspenfs import errors
@@ -22,7 +22,6 @@ DRAFT_BYTES_MAX: Final = MIB
 OPEN_FILES_MAX: Final = 256  # of one user: each has its text in memory
 HELD_BYTES_MAX: Final = 256 * MIB  # of one user's open diffs and blames
 REFUSALS_MAX: Final = 1_000
-SomeNode = TypeVar("SomeNode", bound=ForgeNode)
 
 
 @dataclass(eq=False, slots=True)
@@ -47,7 +46,7 @@ class EditorDraft:
         return EditorDraftRecord(creation, tuple(self.bases.items()), content, self.is_saved)
 
     @classmethod
-    def resumed(cls, description: tuple[Any, ...]) -> "EditorDraft":
+    def resumed(cls, description: tuple[Any, ...]) -> EditorDraft:
         (uid, gid, pid, time_ns), bases, content, is_saved = decode(EditorDraftRecord, description)
         draft = cls(uid, gid, pid, time_ns, dict(bases), is_saved=is_saved, is_lost=content is None)
         draft.buffer.append(content or b"")
@@ -86,7 +85,7 @@ class EditWorkspace:
         for (uid, place), (gid, pid, time_ns) in records.items():
             self._drafts.setdefault(uid, {})[place] = EditorDraft(uid, gid, pid, time_ns, {}, is_lost=True)
 
-    def shared(self, node: SomeNode) -> SomeNode:
+    def shared[SomeNode: ForgeNode](self, node: SomeNode) -> SomeNode:
         """Returns the existing node with the same key, or else `node`. Each lookup creates a new node without
         state.
         """

@@ -136,7 +136,7 @@ async def _answer(service: ForgeService, visit: Visit) -> WebPage | Response:
     try:
         name = check_repository(raw_name.decode(errors="replace"))
         handler = _PAGES[page]
-    except (errors.InvalidArgument, KeyError):
+    except errors.InvalidArgument, KeyError:
         raise no_page() from None
     if not below:
         folder = await _repositories(visit, visitor, name)

@@ -68,7 +68,7 @@ class _Transfer:
             verb, _, word = command.partition(" ")
             try:
                 answer = await self._answer(verb, word, dict(pair.partition("=")[::2] for pair in arguments))
-            except (errors.Closed, errors.ProtocolError):
+            except errors.Closed, errors.ProtocolError:
                 raise
             except errors.AspenError as error:
                 answer = _message(status_of(error), {}, [reason(error)])

@@ -117,7 +117,7 @@ class SshSession:
         try:
             with trio.fail_after(SILENT_S):
                 return bytes(await self._stream.receive_some(_PIECE_BYTES))
-        except (trio.BrokenResourceError, trio.TooSlowError):
+        except trio.BrokenResourceError, trio.TooSlowError:
             raise errors.Closed("the client disconnected, or stopped sending") from None
 
     # --- its output; one task at a time may write ---
@@ -142,6 +142,6 @@ class SshSession:
         try:
             with trio.fail_after(SEND_S):
                 await self._stream.send_all(bytes([channel]) + number.to_bytes(4) + data)
-        except (trio.BrokenResourceError, trio.TooSlowError):
+        except trio.BrokenResourceError, trio.TooSlowError:
             raise errors.Closed("the client disconnected, or stopped reading") from None
         self._is_broken = False

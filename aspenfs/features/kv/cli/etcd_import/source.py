@@ -95,7 +95,7 @@ class SourceEtcd:
                     raise errors.TooLarge(f"{error} for one key") from None
                 limit = max(1, limit // 8)
                 continue
-            except (KeyError, TypeError, ValueError):
+            except KeyError, TypeError, ValueError:
                 raise Failure(f"{self.address} did not send a valid etcd response") from None
             yield Page(revision, keys, remaining)
             if not answer.get("more"):
@@ -111,7 +111,7 @@ class SourceEtcd:
         try:
             answer = self._range(key=_text(start), range_end=_text(end), limit=1, revision=0, keys_only=True)
             return int(answer["header"]["revision"]), int(answer.get("count", 0))
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             raise Failure(f"{self.address} did not send a valid etcd response") from None
 
     def _range(self, **request: Any) -> Any:

@@ -21,7 +21,7 @@ class WorkingDirectory(NamedTuple):
     real: str  # where that led when the inputs were read, so that the program gets what the check has seen
 
     @classmethod
-    def resolve(cls, by_link: str) -> "WorkingDirectory":
+    def resolve(cls, by_link: str) -> WorkingDirectory:
         """Follows the links in a path. Raises OSError if no child could enter that directory."""
         real = os.path.realpath(by_link, strict=True)
         os.stat(f"{real}/.")  # needs the right to search, as chdir(2) does

@@ -183,7 +183,7 @@ class AccessImport:
                     **self._destination.read(f"identity/group/id/{created['id']}"),
                     "is_new": True,
                 }
-        except (errors.InvalidArgument, errors.UpgradeNeeded):
+        except errors.InvalidArgument, errors.UpgradeNeeded:
             return  # `_group` tries again, and reports it
         if name in self._ours["group"]:
             self._ids[group["id"]] = self._ours["group"][name]["id"]
@@ -545,7 +545,7 @@ def _authority(read: Callable[[str], JSON], mount: str) -> Sequence[str]:
     """Returns the type and the body of an SSH mount's public key; nothing if it has none, or hides it."""
     try:
         return str(read(f"{mount}/config/ca")["public_key"]).split()[:2]
-    except (Refused, errors.InvalidArgument, errors.NotFound):
+    except Refused, errors.InvalidArgument, errors.NotFound:
         return []
 
 

@@ -98,7 +98,7 @@ def left_behind(there: SourceVault) -> Mapping[str, str]:
                 descriptions.update(_of_table(path, there.read(path)))
             elif names := there.names(path):
                 descriptions[path] = f"{kind}: {_shown(names)}"
-        except (Refused, Failure):
+        except Refused, Failure:
             unseen.append(f"{kind} ({path})")
     if unseen:
         descriptions["sys"] = f"anything of these kinds, which the token cannot list: {', '.join(unseen)}"

@@ -70,7 +70,7 @@ class SourcePolicy(NamedTuple):
     refusal: str = ""
 
     @classmethod
-    def read(cls, text: str) -> "SourcePolicy":
+    def read(cls, text: str) -> SourcePolicy:
         text = rules.as_formerly_read(text)  # as in Vault, a comment does not end at a bare CR
         try:
             parsed = rules.read(text)
@@ -99,7 +99,7 @@ class SourcePolicy(NamedTuple):
         return [*_READS_ALL.rules, *(AclRule(path=path, allows=DENY) for path in paths)]
 
     @classmethod
-    def unread(cls, refusal: str) -> "SourcePolicy":
+    def unread(cls, refusal: str) -> SourcePolicy:
         """Returns a policy whose text is unknown, so that it may deny any path."""
         return cls("", [AclRule(path=_ANY_PATH, allows=DENY)], refusal)
 

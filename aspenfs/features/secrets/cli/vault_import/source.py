@@ -75,7 +75,7 @@ class SourceVault:
             )
         try:
             body = exact_json.loads(answer.body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             body = None
         if not isinstance(body, dict):
             raise Failure(

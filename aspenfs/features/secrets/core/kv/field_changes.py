@@ -22,7 +22,7 @@ class FieldChanges:
     removed: frozenset[str] = frozenset()
 
     @classmethod
-    def between(cls, before: SecretFields, after: SecretFields) -> "FieldChanges":
+    def between(cls, before: SecretFields, after: SecretFields) -> FieldChanges:
         written = {
             name: value
             for name, value in after.items()

@@ -81,7 +81,7 @@ def _are_values(lines: Iterable[str]) -> bool:
 def _is_value(text: str) -> bool:
     try:
         json.loads(text, object_pairs_hook=_once, parse_constant=_finite, parse_float=_finite)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 

@@ -6,7 +6,7 @@ certificate. The stored form is in `state.py`; `issuers.py`, `generate.py` and `
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from cryptography import x509
 from cryptography.x509.oid import AuthorityInformationAccessOID as Access
@@ -18,7 +18,6 @@ from aspenfs.features.secrets.core.pki.keys import PrivateKey, load_trusted
 from aspenfs.features.secrets.core.pki.state import Issuer, IssuerUrls, PkiKey, PkiState
 
 DEFAULT: Final = "default"
-Named = TypeVar("Named", Issuer, PkiKey)
 
 
 class PkiAuthority:
@@ -163,7 +162,9 @@ class PkiAuthority:
         )
 
 
-def _find_by_reference(those: Mapping[str, Named], reference: str, noun: str) -> Named:
+def _find_by_reference[Named: (Issuer, PkiKey)](
+    those: Mapping[str, Named], reference: str, noun: str
+) -> Named:
     named = those.get(reference) or next(
         (candidate for candidate in those.values() if candidate.name == reference), None
     )

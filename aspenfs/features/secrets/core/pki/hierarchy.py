@@ -57,7 +57,7 @@ class Hierarchy:
             self._by_subject[held.certificate.subject].append(held)
 
     @classmethod
-    async def of(cls, core: AccessCore, own: PkiMount) -> "Hierarchy":
+    async def of(cls, core: AccessCore, own: PkiMount) -> Hierarchy:
         """Loads the issuers of all PKI engines. Raises Sealed."""
         authorities = {own: await own.authority()}
         mounts = core.opened().mounts

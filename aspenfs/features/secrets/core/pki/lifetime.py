@@ -27,7 +27,7 @@ class LifetimeLimits(NamedTuple):
     is_roles_default: bool = False
 
     @classmethod
-    def of_issuer(cls, tuning: Tuning, back_s: int) -> "LifetimeLimits":
+    def of_issuer(cls, tuning: Tuning, back_s: int) -> LifetimeLimits:
         """Returns the limits for a CA certificate, which has no maximum unless one was set for the mount."""
         return cls(default_s=tuning.default_s, max_s=0, until="", back_s=back_s, bound_s=tuning.bound_s)
 

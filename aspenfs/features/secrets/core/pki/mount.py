@@ -19,7 +19,7 @@ row.
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
 from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
@@ -38,7 +38,6 @@ from aspenfs.lru import Lru
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine.retry import Retry
 
-T = TypeVar("T")
 _ROLES_MAX: Final = 256  # parsed roles in the cache
 Rows = Mapping[str, bytes | None]
 
@@ -110,7 +109,7 @@ class PkiMount:
             return await self.work(KeyGeneration(lambda: keys.new_key(wanted)))
         return keys.new_key(wanted)
 
-    async def signing(self, key: PrivateKey, sign: Callable[[], T]) -> T:
+    async def signing[T](self, key: PrivateKey, sign: Callable[[], T]) -> T:
         """Calls `sign` and returns its result: off the event loop if `key` is RSA, which takes up
         to 20 ms.
         """
@@ -151,7 +150,7 @@ class PkiMount:
 
     # --- writing ---
 
-    async def change(
+    async def change[T](
         self, decide: Callable[[PkiAuthority], tuple[PkiState, T]], rows: Rows | None = None
     ) -> T:
         """Commits a new state together with `rows`, and retries on a conflict with a concurrent change.
@@ -222,7 +221,7 @@ async def requester(mount: PkiMount, certificate: x509.Certificate) -> str:
     return entry.value.decode() if entry else ""
 
 
-async def retry_on_conflict(attempt: Callable[[], Awaitable[T]]) -> T:
+async def retry_on_conflict[T](attempt: Callable[[], Awaitable[T]]) -> T:
     """Runs `attempt`, and retries it on Conflict."""
     retry = Retry("somebody else has changed it")
     while retry.attempt():

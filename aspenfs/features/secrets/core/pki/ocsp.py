@@ -83,7 +83,7 @@ def _read(request: SecretsRequest, encoded: str) -> ocsp.OCSPRequest | None:
         query = ocsp.load_der_ocsp_request(body)
         # The library parses these on access, so a malformed one raises here.
         _ = query.serial_number, query.hash_algorithm, query.extensions
-    except (ValueError, NotImplementedError, UnsupportedAlgorithm, x509.DuplicateExtension):
+    except ValueError, NotImplementedError, UnsupportedAlgorithm, x509.DuplicateExtension:
         return None
     return query if query.serial_number >= 0 else None
 

@@ -34,7 +34,7 @@ class OwnedName(NamedTuple):
     name: str
 
     @classmethod
-    def of_row(cls, row: str) -> "OwnedName":
+    def of_row(cls, row: str) -> OwnedName:
         uid, role, name = row.removeprefix(ROWS).split("/", 2)
         return cls(int(uid), role, name)
 

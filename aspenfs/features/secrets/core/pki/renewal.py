@@ -59,7 +59,7 @@ class Renewal:
         self._data: JSON = (owned.names or plain_request(name.name)) if owned.key else {"csr": owned.csr}
 
     @classmethod
-    async def of(cls, core: AccessCore, path: str, mount: PkiMount, name: OwnedName) -> "Renewal":
+    async def of(cls, core: AccessCore, path: str, mount: PkiMount, name: OwnedName) -> Renewal:
         return cls(core, path, mount, name, *await load(mount, name.row))
 
     async def check(self) -> issue.Reissue:

@@ -46,7 +46,7 @@ class RevocationRecord(NamedTuple):
     generation: int
 
     @classmethod
-    def unpacked(cls, row: bytes) -> "RevocationRecord":
+    def unpacked(cls, row: bytes) -> RevocationRecord:
         """Decodes a stored revocation, and ignores fields that a later release has added."""
         return cls(*msgpack.unpackb(row)[:3])
 
@@ -81,7 +81,7 @@ class CrlHead(NamedTuple):
         return row
 
     @classmethod
-    def unpacked(cls, row: bytes) -> "CrlHead":
+    def unpacked(cls, row: bytes) -> CrlHead:
         generation, complete, delta, swept, *_ = msgpack.unpackb(row)
         # Fields that a later release has added are ignored.
         complete_crl, delta_crl = (

@@ -6,7 +6,7 @@ They share one row, so that names stay unique, the defaults always exist, and is
 import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgpack
 from cryptography.x509 import load_der_x509_certificate
@@ -15,11 +15,10 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.pki.keys import PrivateKey, kind_of, public_der, to_pkcs8
 
 ROW: Final = "ca"
-T = TypeVar("T")
 USAGES: Final = ("read-only", "issuing-certificates", "crl-signing", "ocsp-signing")
 
 
-def from_known_fields(kind: type[T], row: Mapping[str, Any]) -> T:
+def from_known_fields[T](kind: type[T], row: Mapping[str, Any]) -> T:
     """Builds the dataclass `kind` from a stored mapping, and ignores fields that a later release
     has added.
     """
@@ -98,7 +97,7 @@ class PkiState:
         return row
 
     @classmethod
-    def unpacked(cls, row: bytes) -> "PkiState":
+    def unpacked(cls, row: bytes) -> PkiState:
         stored: dict[str, Any] = msgpack.unpackb(row, use_list=False)
         stored["urls"], stored["crl"] = (
             from_known_fields(IssuerUrls, stored["urls"]),

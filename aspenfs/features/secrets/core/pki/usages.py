@@ -6,15 +6,13 @@ The names are those of Go's `x509` package, and are case-insensitive.
 import functools
 import json
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, ObjectIdentifier
 
 from aspenfs import errors
 from aspenfs.access.core import fields
-
-T = TypeVar("T")
 
 _KEY_USAGES: Final = {
     "digitalsignature": "digital_signature",
@@ -63,7 +61,7 @@ def extended(names: Sequence[str], oids: Sequence[str]) -> tuple[ObjectIdentifie
     return tuple(dict.fromkeys([*chosen, *(oid(text, "ext_key_usage_oids") for text in oids)]))
 
 
-def _word(name: str, field: str, prefix: str, words: Mapping[str, T]) -> T:
+def _word[T](name: str, field: str, prefix: str, words: Mapping[str, T]) -> T:
     meaning = words.get(name.strip().lower().removeprefix(prefix))
     if meaning is None:
         raise errors.InvalidArgument(
@@ -93,7 +91,7 @@ def policy_texts(data: Mapping[str, Any], name: str) -> Sequence[str]:
     if isinstance(value, str) and value.lstrip().startswith("["):
         try:
             value = json.loads(value)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise errors.InvalidArgument(f"{name}: must be a JSON list") from None
     if isinstance(value, list):
         value = [json.dumps(item) if isinstance(item, dict) else item for item in value]
@@ -111,7 +109,7 @@ def _policy(text: str) -> x509.PolicyInformation:
         return x509.PolicyInformation(oid(text, name), None)
     try:
         entry = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise errors.InvalidArgument(f"{name}: {text!r:.60} is neither an OID nor JSON") from None
     qualifiers: list[str | x509.UserNotice] = []
     if notice := fields.text(entry, "notice", ""):

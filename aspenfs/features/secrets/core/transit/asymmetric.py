@@ -83,7 +83,7 @@ class RsaMaterial(PairMaterial):
         digest = self._digest(data, how)
         try:
             self.public_key.verify(signature, digest, self._padding(how, padding.PSS.AUTO), _algorithm(how))
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             return False
         return True
 
@@ -150,7 +150,7 @@ class EcdsaMaterial(PairMaterial):
             signature = encode_dss_signature(*numbers)
         try:
             self.public_key.verify(signature, digest, algorithm)
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             return False
         return True
 
@@ -183,7 +183,7 @@ class Ed25519Material(PairMaterial):
     def verify(self, data: bytes, signature: bytes, how: SigningOptions) -> bool:
         try:
             self.public_key.verify(signature, data)
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             return False
         return True
 
@@ -210,7 +210,7 @@ class MldsaMaterial(PairMaterial):
     def verify(self, data: bytes, signature: bytes, how: SigningOptions) -> bool:
         try:
             self.public_key.verify(signature, data, how.context)
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             return False
         return True
 
@@ -237,7 +237,7 @@ class BoxMaterial(RawMaterial):
     def decrypt(self, ciphertext: bytes, associated: bytes) -> bytes:
         try:
             return self._suite.decrypt(ciphertext, self._key, associated or None)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise errors.InvalidArgument("cipher: message authentication failed") from None
 
 

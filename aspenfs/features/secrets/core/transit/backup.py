@@ -183,7 +183,7 @@ def _parse(text: str) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
     """Decodes a backup. Returns its `policy` object and its archive of all versions."""
     try:
         whole = json.loads(fields.from_base64(text))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise errors.InvalidArgument(
             "backup: must be base64-encoded JSON, as the backup endpoint returns it"
         ) from None
@@ -242,7 +242,7 @@ def _read_versions(
     for number, entry in entries.items():
         try:
             versions.append((number, _read_version(type_name, entry, entropy)))
-        except (KeyError, TypeError, ValueError, OverflowError, errors.InvalidArgument):
+        except KeyError, TypeError, ValueError, OverflowError, errors.InvalidArgument:
             # Not the text of the error: it may show a part of the key.
             raise errors.InvalidArgument(f"backup: version {number} is not a valid {type_name} key") from None
     if not versions or versions[-1][0] != latest:

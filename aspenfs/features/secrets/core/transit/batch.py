@@ -52,7 +52,7 @@ class BatchItems(NamedTuple):
     one: bool
 
     @classmethod
-    def of(cls, data: JSON) -> "BatchItems":
+    def of(cls, data: JSON) -> BatchItems:
         inputs = data.get("batch_input")
         if inputs is None:
             return cls([data], True)

@@ -108,7 +108,7 @@ class TransitEngine:
         for name in self._storage.names(ROTATIONS):
             try:
                 await self._keys.rotate(name, "", is_due)
-            except (errors.Conflict, errors.InvalidArgument):
+            except errors.Conflict, errors.InvalidArgument:
                 continue  # deleted, or changed by somebody: it is looked at again in a minute
             except errors.Corrupt as error:
                 damaged = error  # raised at the end, so that the other keys are still rotated

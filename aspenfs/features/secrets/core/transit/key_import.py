@@ -100,7 +100,7 @@ def unwrap(wrapping_key: bytes, ciphertext: bytes, algorithm: hashes.HashAlgorit
             ciphertext[:WRAPPED_BYTES], padding.OAEP(padding.MGF1(algorithm), algorithm, None)
         )
         return aes_key_unwrap_with_padding(aes_key, ciphertext[WRAPPED_BYTES:])
-    except (ValueError, InvalidUnwrap):
+    except ValueError, InvalidUnwrap:
         raise errors.InvalidArgument(
             "ciphertext: was not encrypted with this wrapping key and hash function"
         ) from None
@@ -113,7 +113,7 @@ def secret_of(key_type: KeyType, key: bytes) -> bytes:
         return key
     try:
         pair = load_der_private_key(key, None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise errors.InvalidArgument("error parsing asymmetric key: it is not PKCS #8 in DER") from None
     name = ""
     if isinstance(pair, Ed25519PrivateKey):

@@ -77,7 +77,7 @@ def _secrets(
 ) -> tuple[bytes, bytes]:
     try:
         return _secret(type_name, secrets[number]), fields.from_base64(hmacs[number])
-    except (KeyError, TypeError, ValueError, AttributeError):
+    except KeyError, TypeError, ValueError, AttributeError:
         raise errors.InvalidArgument(f"version {number} is not a valid {type_name} key") from None
 
 

@@ -55,7 +55,7 @@ class Node(LocalSecrets):
     def reads(self, token: str, path: str) -> bool:
         try:
             trio.run(partial(self.secrets, "read", path, token=token))
-        except (errors.AccessDenied, errors.NotFound):
+        except errors.AccessDenied, errors.NotFound:
             return False
         return True
 

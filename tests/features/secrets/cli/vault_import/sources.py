@@ -36,7 +36,7 @@ class Source(SourceVault):
             raise Refused(403, "permission denied")
         try:
             found = self.node("list" if query.get("list") else "read", path.rstrip("/"), query)
-        except (errors.NotFound, errors.InvalidArgument):
+        except errors.NotFound, errors.InvalidArgument:
             found = None
         return {**(found or {}), **self.changed[path]} if path in self.changed else found
 
