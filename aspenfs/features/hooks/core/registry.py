@@ -13,7 +13,7 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.events.core.envelope import StreamPosition
-from aspenfs.events.core.stream import FOLLOWERS, EventStream
+from aspenfs.events.core.stream import FOLLOWERS, GUESTS, EventStream
 from aspenfs.features.hooks.core import declaration, rows
 from aspenfs.features.hooks.core.renames import HookFilter, Repositories
 from aspenfs.features.hooks.core.rows import DEAD, DECLARATION, HISTORY, OWNER, PROGRESS, HookProgress
@@ -187,13 +187,14 @@ class HookRegistry:
             await self.store.txn([absent(key), still_declared], [put(key, rebuilt.encode())])
         return True
 
-    async def remove(self, name: str) -> None:
+    async def remove(self, name: str, *also: Operation) -> None:
         await self.store.barrier()
         self.row(DECLARATION, name)
         gone = [delete(rows.key(kind, name)) for kind in (DECLARATION, PROGRESS, OWNER)]
         # The cursor goes in the same transaction, so a declared hook always has one.
         gone.append(delete(rows.key(FOLLOWERS, rows.follower(name))))
-        await self.store.txn([], gone + [delete_range(*rows.span(kind, name)) for kind in (HISTORY, DEAD)])
+        gone += [delete_range(*rows.span(kind, name)) for kind in (HISTORY, DEAD)]
+        await self.store.txn([], [*gone, *also])
         await self.store.committed(self.store.revision)
 
     async def remove_if_idle(self, name: str) -> HookStart:
@@ -217,7 +218,8 @@ class HookRegistry:
                 f"events or dead letters wait for the hook {name}: replace its file with cp, "
                 f"or drop them by `aspen hook remove {name}`"
             )
-        await self.remove(name)
+        # The journal would stop with its last follower. It waits for the successor as it does for a guest.
+        await self.remove(name, put(GUESTS, b""))
         return HookStart(position, HookProgress(paused=progress.paused, is_restored=progress.is_restored))
 
     async def pause(self, name: str, paused: bool) -> None:
