@@ -7,6 +7,7 @@ import threading
 
 import pytest
 
+from aspenfs.host import linux
 from aspenfs.host.callers import CALLERS, Search
 
 BEYOND_PID_MAX = 1 << 23
@@ -30,7 +31,7 @@ def test_threads_are_related_to_their_processes():
 
 
 def test_a_search_finds_the_writers_of_a_file_also_in_a_child_but_not_from_the_daemon():
-    file, own = os.memfd_create("value"), os.getpid()
+    file, own = linux.memfd_create("value"), os.getpid()
     status = os.fstat(file)
     search = Search(status.st_ino, os.minor(status.st_dev), (own,), own, is_for_close=True)
     with select.epoll(), open(f"/proc/self/fd/{file}", "rb"):

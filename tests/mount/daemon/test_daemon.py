@@ -21,6 +21,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs.cluster.peers.settings import host_name
+from aspenfs.host import linux
 from aspenfs.state_machine import levels
 from tests.mount.daemon.processes import Service
 from tests.support.faults.torture import Torture
@@ -92,9 +93,10 @@ def test_further_signals_do_not_kill_a_daemon_that_is_stopping(unmounted: Mount)
     service = Service(unmounted)
     service.hear()
     with contextlib.ExitStack() as stack, contextlib.suppress(ProcessLookupError):
-        stack.callback(os.close, daemon := os.pidfd_open(read_pid(unmounted.state / "daemon.pid")))
+        pid = read_pid(unmounted.state / "daemon.pid")
+        stack.callback(os.close, daemon := linux.pidfd_open(pid))
         while not select.select([daemon], [], [], 0.001)[0]:
-            signal.pidfd_send_signal(daemon, signal.SIGTERM)
+            os.kill(pid, signal.SIGTERM)
     code, log = service.wait()
     assert (code, "all is on disk" in log, "Traceback" in log) == (0, True, False), log
 

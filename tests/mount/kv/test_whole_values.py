@@ -20,6 +20,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 import pytest
 
 from aspenfs.client import Client, Op
+from aspenfs.host import linux
 from aspenfs.limits import MIB
 from aspenfs.state_machine.levels import SHARED_VALUES
 from tests.support.machine import require
@@ -710,13 +711,13 @@ def test_sqlite_reads_what_another_connection_has_written_to_its_log(site, check
 
 def read_mapped(mapping):
     """A page fault of `mapping[:]` keeps the GIL, which the thread that relays a client's requests needs."""
-    with open(os.memfd_create("copy"), "rb") as copy:
+    with open(linux.memfd_create("copy"), "rb") as copy:
         return os.pread(copy.fileno(), os.write(copy.fileno(), mapping), 0)
 
 
 def write_mapped(mapping, data):
     """Writes to the start of a mapping without the GIL; see `read_mapped`. `mapping.flush` keeps it too."""
-    with open(os.memfd_create("copy"), "r+b", 0) as copy:
+    with open(linux.memfd_create("copy"), "r+b", 0) as copy:
         copy.write(data)
         assert os.preadv(copy.fileno(), [mapping], 0) == len(data)
 

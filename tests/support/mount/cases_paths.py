@@ -12,6 +12,7 @@ from typing import BinaryIO
 
 import pytest
 
+from aspenfs.host import linux
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.forking.confinement import CALLERS
 from tests.support.sizes import cases, sized
@@ -177,7 +178,7 @@ def test_a_name_that_only_the_new_directory_has_is_made_or_refused_as_on_a_local
 
 def sent(path: Path) -> bytes:
     """Copies a file as BusyBox's cat does, without a call that asks for its size."""
-    source, target = os.open(path, os.O_RDONLY), os.memfd_create("copy")
+    source, target = os.open(path, os.O_RDONLY), linux.memfd_create("copy")
     try:
         while os.sendfile(target, source, None, 1 << 24):
             pass

@@ -3,6 +3,8 @@
 import ctypes
 import os
 
+from aspenfs.host import linux
+
 _call = ctypes.CDLL(None, use_errno=True).copy_file_range
 _call.restype = ctypes.c_ssize_t
 
@@ -20,7 +22,7 @@ def copy_file_range(source, target, count, source_offset=None, target_offset=Non
 def sent(path) -> bytes:
     """Reads a file as BusyBox's cat does: by sendfile(2), and without the fstat(2) that renews its size."""
     source = os.open(path, os.O_RDONLY)
-    with open(os.memfd_create("copy"), "rb") as target:
+    with open(linux.memfd_create("copy"), "rb") as target:
         os.sendfile(target.fileno(), source, None, 1 << 20)
         os.close(source)
         return os.pread(target.fileno(), 1 << 20, 0)

@@ -9,6 +9,7 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 import time
 from collections import Counter
 
@@ -69,7 +70,7 @@ def in_blocks(path):
 
 
 def by_sendfile(path):
-    with open(path, "rb", buffering=0) as file, open(os.memfd_create("copy"), "rb") as copy:
+    with open(path, "rb", buffering=0) as file, tempfile.TemporaryFile() as copy:
         time.sleep(0.002)
         while os.sendfile(copy.fileno(), file.fileno(), None, 1 << 20):
             pass
