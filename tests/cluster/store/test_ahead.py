@@ -28,7 +28,7 @@ def with_a_life(test: Callable[[ComparedCluster, NodeStore], Awaitable[None]]) -
     async def main(directory: Path) -> None:
         async with compared_cluster(directory) as cluster:
             await until(cluster.leader)
-            await cluster.seal()
+            await cluster.raise_level()
             await cluster.stores[3].ahead.begin(None)
             await test(cluster, cluster.stores[3])
 

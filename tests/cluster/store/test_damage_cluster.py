@@ -53,7 +53,7 @@ def test_a_damaged_row_comes_from_another_node(
             store = leader if leads else next(one for one in cluster.stores.values() if one is not leader)
             for number in range(20):
                 await leader.txn([], [put(b"k/%d" % number, b"value")])
-            await cluster.seal()
+            await cluster.raise_level()
             await cluster.settled()
             cluster.damage(store.node_id, b"k/7")
             suspended: list[bool] = []
@@ -81,7 +81,7 @@ def test_a_damaged_row_comes_from_another_node(
 def test_a_node_whose_last_verdict_is_damaged_starts_and_recovers(tmp_path: Path) -> None:
     async def main() -> None:
         async with compared_cluster(tmp_path, 2) as cluster:
-            await cluster.seal()
+            await cluster.raise_level()
             await cluster.compare()
             await cluster.settled()
             cluster.damage(2, ROW_KEY)

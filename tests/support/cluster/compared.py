@@ -132,12 +132,12 @@ class ComparedCluster(StoreCluster):
             txn.put(key, seals.stored(key, records.pack(Record(value, *record[1:]))))
         state.refresh()
 
-    async def seal(self) -> None:
-        """Ends the time in which release 0.1.0 could be needed: every value gets its checksum."""
+    async def raise_level(self) -> None:
+        """Raises the feature level to the highest, and waits until each member's state has it."""
         leader = self.leader()
         assert leader is not None
         await leader._writer.execute(leader.engine.level_command(levels.KNOWN))
-        await until(lambda: all(store.state.sealed for store in self.stores.values()))
+        await until(lambda: all(store.state.level == levels.KNOWN for store in self.stores.values()))
 
     def damage(self, node: int, key: bytes) -> None:
         """What a disk could do: another byte in the value."""
