@@ -154,8 +154,22 @@ def test_a_namesake_is_added_only_after_a_confirmation(sh, login, name):
     sh(f"aspen forge create of-{name} --writer listed; aspen account admin ann")
     try:
         assert "--same-person" in sh(f"{login} aspen account add {name}", 1)
+        assert "--same-person" in sh(f"{login} aspen account add {name} --if-missing", 1)
         assert name not in sh("aspen account list")
-        sh(f"{login} aspen account add {name} {'--if-missing' if login else '--same-person'}")
+        sh(f"{login} aspen account add {name} --same-person")
+        assert "unchanged" in sh(f"{login} aspen account add {name} --if-missing")
+    finally:
+        sh("aspen account admin ann --remove")
+
+
+def test_a_share_by_a_login_passes_the_hosts_of_an_account_only_on_request(sh):
+    sh("aspen account add limited; aspen identity link limited unix:5611; aspen account admin ann")
+    try:
+        sh("aspen secrets allow 5611 secret/first --host elsewhere")
+        assert "--identity" in sh(f"{BY_LOGIN} aspen secrets allow limited secret/db", 1)
+        sh("aspen access check limited read secret/db", 1)
+        sh(f"{BY_LOGIN} aspen secrets allow --identity limited secret/db")
+        sh("aspen access check limited read secret/db")
     finally:
         sh("aspen account admin ann --remove")
 
