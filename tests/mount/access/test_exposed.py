@@ -171,6 +171,25 @@ def test_the_printed_commands_end_the_credentials_that_an_administrator_has_made
         team.aspen(f"identity exposed {name}", REFUSED)
 
 
+def test_decryptions_and_batch_tokens_are_listed_as_uncertain(team):
+    zoe = team.add("zoe")
+    team.write("sys/mounts/wrapping", type="transit")
+    for key in ("opened", "drawn", "only-encrypted"):
+        team.write(f"wrapping/keys/{key}")
+        sealed = team.write(f"wrapping/encrypt/{key}", zoe, plaintext="YQ==")["data"]["ciphertext"]
+        if key == "opened":
+            team.write(f"wrapping/decrypt/{key}", zoe, ciphertext=sealed)
+    team.write("wrapping/datakey/plaintext/drawn", zoe)
+    team.write("auth/token/create", zoe, policies=["default"])
+    team.write("auth/token/create-orphan", zoe, policies=["default"], type="batch")
+    [unknown] = team.exposed("zoe", "unknown")
+    assert [*unknown] == [
+        "auth/token/create-orphan",
+        "wrapping/datakey/plaintext/drawn",
+        "wrapping/decrypt/opened",
+    ]
+
+
 def test_a_secret_id_that_offboarding_has_spared_is_listed_until_it_ends(team):
     team.write("sys/auth/approle", type="approle")
     team.write("auth/approle/role/web", token_policies="default")

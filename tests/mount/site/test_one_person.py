@@ -344,3 +344,23 @@ def test_the_administrators_include_those_by_the_policies_of_a_login(team, aspen
     assert {"tokened", "auth/userpass/users/unused"} <= set(aspen("account admin").split())
     assert "administrator" in team.admin.get("/people?q=tokened").text("#people")
     assert "auth/userpass/users/tokened" in aspen("account admin tokened --remove", REFUSED)
+
+
+def test_the_administrators_include_token_roles_and_rules_for_unix_accounts(team, aspen):
+    roles = {
+        "named": {"allowed_policies": "aspen-admins"},
+        "matched": {"allowed_policies_glob": "aspen-*"},
+        "not-excluded": {"disallowed_policies": "other"},
+        "excluded": {"allowed_policies_glob": "*", "disallowed_policies_glob": "aspen-*"},
+        "inheriting": {"orphan": True},
+    }
+    for name, settings in roles.items():
+        team.write(f"auth/token/roles/{name}", **settings)
+    invite(team, "ruled")
+    aspen("identity link ruled unix:5612")
+    team.write("auth/unix/users/operator", uid=5612, policies="aspen-admins")
+    listed = set(aspen("account admin").split())
+    giving = [name for name in roles if f"auth/token/roles/{name}" in listed]
+    assert giving == ["named", "matched", "not-excluded"]
+    assert "auth/unix/users/operator" in listed
+    assert "auth/unix/users/operator" in aspen("account admin ruled --remove", REFUSED)

@@ -54,6 +54,8 @@ def exposed(settings: GlobalOptions, who: str, copies: bool, as_json: bool) -> N
     holder = _holder(settings, findings)
     SecretComparison(evidence, findings).run(finds_copies=copies)
     credentials.find_exported_keys(evidence, findings)
+    credentials.find_decryptions(evidence, findings)
+    credentials.find_batch_tokens(evidence, findings)
     credentials.find_orphans(evidence, holder, findings)
     credentials.find_spared(holder, findings)
     credentials.find_separate_identities(holder, findings)

@@ -14,6 +14,7 @@ from aspenfs.console.output import Failure
 
 _LOOKUP: Final = "auth/token/lookup-accessor"
 _EXPORT: Final = re.compile(r"(?:backup|(?:byok-)?export/(?!public-key/|certificate-chain/)[^/]+)/([^/]+).*")
+_DECRYPTION: Final = ("decrypt/", "datakey/plaintext/")
 _USER: Final = re.compile(r"auth/(?P<method>.+?/)users/(?P<user>[^/]+)(?P<only_password>/password)?")
 _ORPHAN: Final = re.compile(r"revoke-accessor accessor=(\S+)` ends it$")  # in `service/inventory.py`
 
@@ -45,6 +46,32 @@ def _created_ns(version: int | JSON) -> int:
     return version * 10**9 if isinstance(version, int) else time_ns(version["creation_time"])
 
 
+def find_decryptions(evidence: Evidence, findings: Findings) -> None:
+    """Lists the transit paths that have given the person plaintext. The trail does not record which."""
+    last_times = {
+        record["path"]: record["time"]
+        for mount, record in evidence.records_in("transit")
+        if record["path"].removeprefix(mount).startswith(_DECRYPTION)
+    }
+    for path, time in last_times.items():
+        why = f"it gave them plaintext, last at {time[:19]}Z: replace the secrets that this key protects"
+        findings.unknown.append(Exposed(path, why))
+
+
+def find_batch_tokens(evidence: Evidence, findings: Findings) -> None:
+    """Lists the paths at which the person has created batch tokens. Those have no accessor and no row."""
+    last_times = {
+        record["path"]: record["time"] for record in _creations(evidence) if "details" not in record
+    }
+    for path, time in last_times.items():
+        why = f"they made batch tokens, last at {time[:19]}Z: an orphan among them is valid until it expires"
+        findings.unknown.append(Exposed(path, why))
+
+
+def _creations(evidence: Evidence) -> list[Record]:
+    return [record for record in evidence.records if record["path"].startswith("auth/token/create")]
+
+
 def find_orphans(evidence: Evidence, holder: JSON, findings: Findings) -> None:
     """Lists the orphan tokens that the person has created.
 
@@ -53,7 +80,7 @@ def find_orphans(evidence: Evidence, holder: JSON, findings: Findings) -> None:
     orphans = {
         accessor for entry in holder.get("inventory", ()) for accessor in _ORPHAN.findall(entry["credential"])
     }
-    creations = (record for record in evidence.records if record["path"].startswith("auth/token/create"))
+    creations = _creations(evidence)
     for accessor in {record["details"]["accessor"] for record in creations if "details" in record} - orphans:
         with findings.examining(_LOOKUP):
             if _is_orphan(evidence, accessor):
