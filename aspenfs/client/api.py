@@ -40,6 +40,7 @@ from aspenfs.client.leases import Lease
 from aspenfs.client.locks import ELECTIONS, LOCKS, Lock, LockClaim, holders, owner, queue_prefix
 from aspenfs.client.topics import GroupConsumer, Received, TopicClient, member_name, renewal_period_s
 from aspenfs.host.paths import choose_socket
+from aspenfs.host.user_files import umask
 
 _IDLE_MAX: Final = 4  # connections that stay open between requests; a user's share of the node's is bounded
 _log = logging.getLogger("aspenfs.client")
@@ -118,9 +119,12 @@ class Client:
     def txn(
         self, compares: Sequence[Compare], then: Sequence[Operation], else_: Sequence[Operation] = ()
     ) -> TxnResult:
-        """Runs `then` if all compares hold, otherwise `else_`, as one change. `If` and `Op` build them."""
+        """Runs `then` if all compares hold, otherwise `else_`, as one change. `If` and `Op` build them.
+
+        As with `put`, a new key gets the mode 0644 less your umask.
+        """
         branches = {"then": list(then), "else": list(else_)}
-        return txn_result(self._write("kv.txn", compares=list(compares), **branches))
+        return txn_result(self._write("kv.txn", compares=list(compares), umask=umask(), **branches))
 
     def _write(self, method: str, **params: Any) -> ControlResponse:
         with self._pool.writing() as connection:

@@ -55,6 +55,17 @@ def revoke(daemon, lease):
         other.call("lease.revoke", lease=lease)
 
 
+@pytest.mark.parametrize(("umask", "mode"), [(0o022, 0o644), (0o027, 0o640), (0o077, 0o600)])
+def test_a_new_key_follows_the_present_umask(daemon, aspen, umask, mode):
+    former = os.umask(umask)
+    try:
+        with patch.object(os, "umask", side_effect=AssertionError("other threads would get that umask")):
+            aspen.put("new", "value")
+    finally:
+        os.umask(former)
+    assert daemon.store.get(b"k/new").attributes.get("mode", 0o644) == mode
+
+
 def test_it_imports_neither_click_nor_trio_and_the_command_imports_little_of_it():
     script = """if True:
         import sys, aspenfs.client.connection
