@@ -33,6 +33,7 @@ class Host:
             data,
             [],
         )
+        self.shared = []  # the keys that were made the cluster's
         identity.write(state, identity.NodeIdentity(bytes(16), "demo", 1))
         subprocess.run(["age-keygen", "-o", self.key], check=True, capture_output=True)
         subprocess.run(["age-keygen", "-y", "-o", state / "backup-recipients", self.key], check=True)
@@ -45,6 +46,8 @@ class Host:
         self.reported.append(call.params["created_ns"])
 
     async def recipients(self, call):
+        if named := call.params.get("recipients"):
+            self.shared.append(named)
         return schedule.recipients_of(self.state, None)
 
     def __call__(self, line, code=0):
@@ -75,6 +78,13 @@ def test_age_opens_the_first_backup_and_a_repetition_changes_only_what_it_names(
     assert (shown["keep"], shown["at"], len(host.reported)) == (2, "04:30", 1)
     assert "no backups are scheduled" in host("--off")
     assert host.names() == {OLD.format(1)}
+
+
+def test_a_repetition_does_not_make_a_replaced_key_the_clusters_again(host):
+    [key] = schedule.recipients_of(host.state, None)
+    for _ in range(2):
+        host(f"--encrypt-to {key}")
+    assert host.shared == [key]
 
 
 def test_a_run_prunes_only_its_own_oldest_backups_and_leftovers(host):
