@@ -357,6 +357,19 @@ def test_a_rollback_needs_the_rights_of_its_user_and_gives_no_value_new_readers(
     )
 
 
+def test_a_rollback_names_the_unreadable_keys_only_to_the_user_who_has_removed_them(pair):
+    node = pair[1]
+    node.sh(
+        f"install -d -o {OWNER} kv/mixed; cd kv/mixed; echo 1 | tee open closed gone;"
+        "chmod 600 closed gone; rm gone"
+    )
+    first = node.call("status")["revision"] + 1
+    subprocess.run(["rm", "-f", "open", "closed"], cwd=node.mountpoint / "kv/mixed", user=OWNER, check=True)
+    outcomes = {"open": "restored", "closed": "failed"}
+    assert rolled_back(node, OWNER, "mixed/", dry_run=True) == outcomes
+    assert rolled_back(node, OWNER, "mixed/", first=first, last=node.call("status")["revision"]) == outcomes
+
+
 def test_a_client_has_no_history_and_its_steps_count_once_at_any_member(pair):
     open_secrets(pair)
     with closing(ClientHost(1, pair[1].network)) as host:
