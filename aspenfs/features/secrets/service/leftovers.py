@@ -49,5 +49,8 @@ async def _is_leftover(versions: VersionStore, path: str) -> bool:
     held = [version for number, version in metadata.versions.items() if versions.size(path, number)]
     # A deletion reads the clock twice, and the renames of release 0.4.0 read it once.
     is_renamed = held == [newest] and newest.deletion_ns == metadata.updated_ns
-    is_temporary = all(0 < version.deletion_ns < version.created_ns + _TEMPORARY_NS for version in held)
+    # A version that has lasted for all of its `delete_version_after` has expired, however soon that was.
+    lifetime_ns = metadata.settings.below(await versions.settings()).delete_after_s * 10**9
+    soon_ns = min(lifetime_ns or _TEMPORARY_NS, _TEMPORARY_NS)
+    is_temporary = all(0 < version.deletion_ns < version.created_ns + soon_ns for version in held)
     return bool(held) and (is_renamed or is_temporary or bool(copy_names.originals(path)))

@@ -2,6 +2,7 @@
 
 import itertools
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -103,5 +104,20 @@ def test_the_check_lists_deleted_copies_and_not_what_was_deleted_after_use() -> 
 
         await send_leftovers(root.api.core, SimpleNamespace(item=item))
         assert pages == ["secret/.db.swp", "secret/a/sedX", "secret/renamed"]
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("settings", ["config", "metadata/short"])
+def test_the_check_does_not_list_a_secret_that_has_expired_soon(settings) -> None:
+    async def main(root: User) -> None:
+        await root.api("update", f"secret/{settings}", {"delete_version_after": "30s"})
+        await root.api("update", "secret/data/short", {"data": {"value": "v"}})
+        root.api.core.clock.advance_ms(31_000)
+        with pytest.raises(errors.NotFound):
+            await root.read("secret/short")
+        item = AsyncMock()
+        await send_leftovers(root.api.core, SimpleNamespace(item=item))
+        item.assert_awaited_once_with([])
 
     as_root(main)
