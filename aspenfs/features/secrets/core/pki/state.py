@@ -37,7 +37,8 @@ class IssuerUrls:
     templating: bool = False
 
     def __bool__(self) -> bool:
-        return bool(self.issuing_certificates or self.crl_distribution_points or self.ocsp_servers)
+        crls = self.crl_distribution_points or self.delta_crl_distribution_points
+        return bool(self.issuing_certificates or crls or self.ocsp_servers)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -131,6 +131,19 @@ def test_a_role_for_any_key_type_issues_the_requested_one() -> None:
     run(main)
 
 
+def test_an_issuer_with_only_a_delta_url_does_not_get_the_mounts() -> None:
+    async def main() -> None:
+        place = Place()
+        await place.with_root()
+        await place.write("config/urls", delta_crl_distribution_points="http://example.com/mount")
+        await place.write("issuer/default", delta_crl_distribution_points="http://example.com/issuer")
+        await place.role("web")
+        pem = (await place.write("issue/web", **LEAF))["certificate"]
+        assert extension(pem, x509.FreshestCRL)[0].full_name[0].value == "http://example.com/issuer"
+
+    run(main)
+
+
 def test_optional_extensions_reach_the_certificate() -> None:
     async def main() -> None:
         place, url = Place(), "http://example.com/delta"
