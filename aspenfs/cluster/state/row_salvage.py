@@ -32,6 +32,7 @@ from aspenfs.cluster.state.pages import DamagedPage, PageGap, PageWalker, RawPag
 from aspenfs.cluster.state.read_view import CONFIGURATION, SEALS_FROM, TERM
 from aspenfs.errors import Corrupt
 from aspenfs.state_machine import keys, levels, records, snapshots
+from aspenfs.state_machine.types import prefix_end
 
 _ROOT = "root"
 _NODES = "nodes"
@@ -345,8 +346,8 @@ class _Collector:
                 for gap in node_gaps
             )
             if overlaps_gap and (name := _name(link_key, links)) is not None:
-                # The rows of this node all have names that begin with `name`. 0xFF is the highest next byte.
-                spans.append((name, name + b"\xff"))
+                # The rows of this node all have names that begin with `name`.
+                spans.append((name, prefix_end(name) or None))
         return spans
 
 

@@ -146,6 +146,15 @@ def test_salvage_invents_no_key_for_a_row_whose_beginning_is_lost(state: StateDb
     assert collect(file).rows.keys() == dict(ROWS).keys()
 
 
+def test_the_gap_below_a_long_key_covers_every_continuation(state: StateDb, file: Path) -> None:
+    key = b"k/".ljust(KEY_PART_BYTES, b"x") + b"\xff\xff"
+    state.apply([(key, record(b"LONG"))], 2)
+    overwrite(file, "file", file.read_bytes().index(b"LONG") // PAGE * PAGE, bytes(PAGE))
+    found = collect(file)
+    assert key not in found.rows
+    assert any(low <= key and (high is None or key < high) for low, high in found.gaps)
+
+
 def test_on_a_machine_with_another_page_layout_lmdb_reads_the_rows(
     state: StateDb, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
