@@ -274,7 +274,7 @@ def run(arguments: argparse.Namespace) -> int:
         code = sh(
             f"podman stop {host.name} >/dev/null; podman inspect -f '{{{{.State.ExitCode}}}}' {host.name}"
         )
-        is_flushed = "all is on disk" in sh(f"podman logs {host.name} 2>&1")
+        is_flushed = "exits in order" in sh(f"podman logs {host.name} 2>&1")
         expect(f"{host.name} stops in order", (code, is_flushed, os.listdir(host.mount)), ("0\n", True, []))
         refusal = sh(f"LC_ALL=C mkdir {host.mount}/files 2>&1", check=False)
         expect("root cannot write into its bare mountpoint", "not permitted" in refusal, True)

@@ -98,7 +98,7 @@ def test_further_signals_do_not_kill_a_daemon_that_is_stopping(unmounted: Mount)
         while not select.select([daemon], [], [], 0.001)[0]:
             os.kill(pid, signal.SIGTERM)
     code, log = service.wait()
-    assert (code, "all is on disk" in log, "Traceback" in log) == (0, True, False), log
+    assert (code, "exits in order" in log, "Traceback" in log) == (0, True, False), log
 
 
 def test_in_the_foreground_the_keeper_feeds_the_watchdog_and_sigint_is_a_regular_end(
