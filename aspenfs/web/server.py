@@ -21,7 +21,7 @@ from aspenfs.cluster.peers import addresses
 from aspenfs.control import server as control
 from aspenfs.control.protocol import SOCKET_PATH_BYTES_MAX
 from aspenfs.errors import Busy
-from aspenfs.host import conditions, descriptors
+from aspenfs.host import conditions, descriptors, linux
 from aspenfs.host.fair_shares import FairShares
 from aspenfs.host.listeners import Listeners
 from aspenfs.host.ports import Ports
@@ -42,6 +42,7 @@ _CREDENTIALS: Final = struct.Struct("3i")  # struct ucred of unix(7): pid, uid, 
 _STARTED: Final[Any] = trio.TASK_STATUS_IGNORED
 _EXHAUSTED: Final = errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS  # transient errors of accept(2)
 _EXHAUSTED_S: Final = 0.1
+_UNSENT_BYTES: Final = 16_384  # that the kernel takes of an answer beyond what it may send
 _BACKLOG: Final = 0xFFFF  # as trio's for TCP; the kernel lowers it to net.core.somaxconn
 
 
@@ -147,6 +148,9 @@ class HttpServer:
             )
         except OSError as error:
             raise Busy(f"cannot serve {name or 'HTTP'} on {where}: {error.strerror or error}") from error
+        # Connections inherit this. trio sets it only if Python has the constant, which conda-forge's lacks.
+        for sock in bound:
+            sock.setsockopt(socket.IPPROTO_TCP, linux.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
         listeners = [trio.SocketListener(trio.socket.from_stdlib_socket(sock)) for sock in bound]
         task_status.started(listeners[0].socket.getsockname()[1])
         async with trio.open_nursery() as nursery:
