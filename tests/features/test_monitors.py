@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
@@ -107,6 +108,20 @@ async def test_a_damaged_topic_hides_no_other(node: Node, topics: Topics) -> Non
     monitor = TopicsMonitor(topics, node.clock)
     assert [len(labelled(monitor, f'topic="{name}"')) for name in "abc"] == [0, 9, 11]
     assert causes(monitor) == []
+
+
+@alone
+async def test_a_scrape_examines_each_group_once_and_sees_the_next_change(node: Node, topics: Topics) -> None:
+    monitor = TopicsMonitor(topics, node.clock)
+    for name in "abc":
+        await topics.create(name)
+        await topics.create_group(name, "g")
+    for lag in 1, 2:
+        await topics.publish("b", [TopicMessage(b"")])
+        with mock.patch.object(rows, "delayed_count", wraps=rows.delayed_count) as examined:
+            assert causes(monitor) == []
+            assert topics.figures()["lag"] == labelled(monitor, 'topic="b"')["group_lag"] == lag
+        assert examined.call_count == 3
 
 
 class Hooked:

@@ -5,12 +5,13 @@ shared between callers, and must not be changed.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import islice
 from typing import Any, Final
 
 from aspenfs import errors
+from aspenfs.access.core.revision_cache import RevisionCache
 from aspenfs.features.topics.core import model, rows
 from aspenfs.features.topics.core.group import ConsumerGroup, withdrawn
 from aspenfs.features.topics.core.job_rows import JobRows, StoredValues
@@ -21,6 +22,7 @@ from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import Signal
 
 _LOOK_AGAIN_S: Final = 2.0  # a state transfer replaces the state without calling observers
+_DESCRIBED_MAX: Final = 4 * model.TOPICS_MAX  # topics, since those for dead letters count here too
 
 # All consumers of a group wake at one change and read the same two rows.
 _topic_of = lru_cache(32)(rows.unpack_topic)
@@ -44,6 +46,8 @@ class TopicCatalog:
         self.store = store
         self.host = host
         self._waiting: dict[bytes, dict[Signal, None]] = {}  # by the key of a row
+        # By topic, the result of `describe_groups`.
+        self._described: RevisionCache[str, list[dict[str, Any]]] = RevisionCache(store, _DESCRIBED_MAX)
         store.observe(self._wake, (rows.KEYSPACE,))
 
     def _names(self, prefix: bytes) -> list[str]:
@@ -67,13 +71,21 @@ class TopicCatalog:
 
     def group(self, topic: str, group: str) -> tuple[ConsumerGroup, Sequence[rows.MessageSpan]]:
         """Returns a group's state and the range of messages in each of its lanes. Raises NotFound."""
+        topic_state, state = self._topic_and_group(topic, group)
+        dead = self.find(model.dead_topic(topic, group)) if state.redriven else None
+        return state, rows.lanes(topic_state, state, dead)
+
+    def _topic_and_group(self, topic: str, group: str) -> tuple[TopicState, ConsumerGroup]:
         topic_state = self.topic(topic)
         row = self.store.get(rows.group_key(topic_state.id, group))
         if row is None:
             raise rows.no_group(topic, group)
-        state = _group_of(row.value)
-        dead = self.find(model.dead_topic(topic, group)) if state.redriven else None
-        return state, rows.lanes(topic_state, state, dead)
+        return topic_state, _group_of(row.value)
+
+    def _groups(self, topic: TopicState) -> Iterator[tuple[str, ConsumerGroup]]:
+        prefix = rows.group_key(topic.id)
+        for key, row in rows.under(self.store, prefix):
+            yield key[len(prefix) :].decode(), _group_of(row.value)
 
     def gap(self, topic: str, group: str) -> int:
         """Returns how many unacknowledged messages retention has taken from a group since the last report."""
@@ -110,24 +122,31 @@ class TopicCatalog:
         times += [failed_ms for failed_ms, _ in islice(jobs.by_time(rows.FAILED), 1)]
         return min(times, default=None)
 
+    def size(self, topic: TopicState) -> tuple[int, int]:
+        """Returns the number and the bytes of a topic's messages. A queue's include its groups' copies."""
+        count = sum(partition.end - partition.first for partition in topic.partitions)
+        size = sum(partition.size for partition in topic.partitions)
+        if topic.is_queue:
+            for _, group in self._groups(topic):
+                count += group.copies
+                size += group.copied_bytes
+        return count, size
+
     def describe(self, topic: str) -> dict[str, Any]:
-        """Returns a topic's settings and size as plain data. A queue's size includes its groups' copies."""
+        """Returns a topic's settings and size as plain data."""
         state = self.topic(topic)
-        group_names = self.group_names(topic)
-        groups = [self.group(topic, name)[0] for name in group_names] if state.is_queue else []
-        messages = sum(partition.end - partition.first for partition in state.partitions)
-        size = sum(partition.size for partition in state.partitions)
+        count, size = self.size(state)
         return {
             "topic": topic,
             "id": state.id,
-            "messages": messages + sum(group.copies for group in groups),
-            "bytes": size + sum(group.copied_bytes for group in groups),
+            "messages": count,
+            "bytes": size,
             **state.settings._asdict(),
             "partitions": [
                 {"first": partition.first, "end": partition.end, "bytes": partition.size}
                 for partition in state.partitions
             ],
-            "groups": group_names,
+            "groups": self._names(rows.group_key(state.id)),
             "queue": state.is_queue,
         }
 
@@ -138,7 +157,27 @@ class TopicCatalog:
         Of those, `waiting` are not running, and have been read or were published with a delay. `failing` have
         failed at least once.
         """
-        state, spans = self.group(topic, group)
+        return self._describe_group(topic, group, *self._topic_and_group(topic, group))
+
+    def describe_groups(self, topic: str) -> Sequence[dict[str, Any]]:
+        """Returns `describe_group` for each group of a topic.
+
+        One scrape of the metrics needs them all three times, so they are kept until the store changes.
+        """
+        if (descriptions := self._described.get(topic)) is None:
+            topic_state = self.topic(topic)
+            descriptions = [
+                self._describe_group(topic, name, topic_state, state)
+                for name, state in self._groups(topic_state)
+            ]
+            self._described.keep(topic, descriptions, self.store.revision)
+        return descriptions
+
+    def _describe_group(
+        self, topic: str, group: str, topic_state: TopicState, state: ConsumerGroup
+    ) -> dict[str, Any]:
+        dead = self.find(model.dead_topic(topic, group))
+        spans = rows.lanes(topic_state, state, dead)
         pending = Counter(lane for lane, _ in state.pending)
         lanes: list[dict[str, Any]] = []
         for index, committed in enumerate(state.committed()):
@@ -149,7 +188,6 @@ class TopicCatalog:
             lag = unread + pending[index] + lane.parked
             lanes.append({"committed": committed, "end": span.end, "lag": lag, "owner": owner})
         leased = sum(bool(message.token) for message in state.pending.values())
-        topic_state = self.topic(topic)
         unread_delayed = sum(
             rows.delayed_count(self.store, topic_state, index, lane.next)
             for index, lane in enumerate(state.lanes[:-1])
@@ -161,7 +199,7 @@ class TopicCatalog:
         dead_from = state.redriven
         dead_withdrawn: list[int] = []
         dead_count = 0
-        if dead := self.find(model.dead_topic(topic, group)):
+        if dead:
             letters = dead.partitions[0]
             dead_from = max(letters.first, state.redriven)
             row = self.store.get(rows.overdue_key(rows.group_key(spans[0].topic_id, group)))
@@ -192,12 +230,12 @@ class TopicCatalog:
 
     def figures(self) -> dict[str, int]:
         total = dict.fromkeys(("count", "messages", "bytes", "groups", "lag", "dead", "skipped"), 0)
-        for topic in map(self.describe, self.names()):
+        for topic in self.names():
+            count, size = self.size(self.topic(topic))
             total["count"] += 1
-            total["messages"] += topic["messages"]
-            total["bytes"] += topic["bytes"]
-            for name in topic["groups"]:
-                group = self.describe_group(topic["topic"], name)
+            total["messages"] += count
+            total["bytes"] += size
+            for group in self.describe_groups(topic):
                 total["groups"] += 1
                 for figure in ("lag", "dead", "skipped"):
                     total[figure] += group[figure]

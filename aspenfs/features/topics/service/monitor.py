@@ -1,6 +1,6 @@
 """Warns of dead letters, lost messages and stuck jobs, and reports metrics by topic and group."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -8,7 +8,7 @@ from aspenfs import errors
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.job_ages import JobAges
-from aspenfs.features.topics.core.model import PENDING_MAX, dead_topic
+from aspenfs.features.topics.core.model import PENDING_MAX, TopicState, dead_topic
 from aspenfs.features.warnings import RecentLosses, first_few, format_counts, ranked_names
 from aspenfs.host import conditions
 from aspenfs.seams import Clock
@@ -27,9 +27,8 @@ class TopicsMonitor:
         self._recent = RecentLosses(clock)
 
     def warnings(self) -> list[conditions.Finding]:
-        groups = {
-            f"{topic}/{group['group']}": group for topic in self._names() for group in self._groups(topic)
-        }
+        topics = self._names()
+        groups = {f"{topic}/{group['group']}": group for topic in topics for group in self._groups(topic)}
         dead = {name: group["dead"] for name, group in groups.items()}
         skipped = self._recently_skipped(groups)
         findings = []
@@ -56,7 +55,7 @@ class TopicsMonitor:
                     subject=conditions.HOST,
                 )
             )
-        findings += self._failing(groups) + self._hung(groups) + self._unread(groups)
+        findings += self._failing(groups) + self._hung(groups) + self._unread(topics, groups)
         return findings + self._blocked(groups)
 
     def _failing(self, groups: dict[str, dict[str, Any]]) -> list[conditions.Finding]:
@@ -103,19 +102,20 @@ class TopicsMonitor:
         )
         return [conditions.QUEUE_JOB_HUNG(text, advice, subject=conditions.HOST)]
 
-    def _unread(self, groups: dict[str, dict[str, Any]]) -> list[conditions.Finding]:
+    def _unread(self, topics: list[str], groups: dict[str, dict[str, Any]]) -> list[conditions.Finding]:
         names = []
         for name, group in groups.items():
-            with suppress(*_UNREADABLE):
-                if group["queue"] and self._ages(group).untaken_s() >= _UNREAD_S_MAX:
-                    names.append(name)
+            if group["queue"]:
+                with suppress(*_UNREADABLE):
+                    if self._ages(group).untaken_s() >= _UNREAD_S_MAX:
+                        names.append(name)
         topics_with_groups = {group["topic"] for group in groups.values()}
-        for name in self._names():
-            with suppress(*_UNREADABLE):
-                topic = self._catalog.topic(name)
-                oldest = [(span, span.first) for span in rows.spans(topic)]
-                if topic.is_queue and name not in topics_with_groups and self._age_s(oldest) >= _UNREAD_S_MAX:
-                    names.append(name)
+        for name in topics:
+            if name not in topics_with_groups:
+                with suppress(*_UNREADABLE):
+                    topic = self._catalog.topic(name)
+                    if topic.is_queue and self._oldest_age_s(topic) >= _UNREAD_S_MAX:
+                        names.append(name)
         if not names:
             return []
         topic_name, _, group_name = names[0].partition("/")
@@ -170,11 +170,11 @@ class TopicsMonitor:
 
     def _of_topic(self, name: str) -> Iterator[tuple[str, float]]:
         topic = self._catalog.topic(name)
-        description = self._catalog.describe(name)
-        yield "messages", description["messages"]
-        yield "bytes", description["bytes"]
+        count, size = self._catalog.size(topic)
+        yield "messages", count
+        yield "bytes", size
         yield "published_total", sum(partition.end for partition in topic.partitions)
-        yield "oldest_message_age_seconds", self._age_s((span, span.first) for span in rows.spans(topic))
+        yield "oldest_message_age_seconds", self._oldest_age_s(topic)
 
     def _of_group(self, group: dict[str, Any]) -> Iterator[tuple[str, float]]:
         yield "lag", group["lag"]
@@ -190,6 +190,9 @@ class TopicsMonitor:
             age_s = self._age_s(zip(spans, state.committed(), strict=True))
         yield "oldest_message_age_seconds", age_s
 
+    def _oldest_age_s(self, topic: TopicState) -> float:
+        return self._age_s((span, span.first) for span in rows.spans(topic))
+
     def _age_s(self, places: Iterable[tuple[rows.MessageSpan, int]]) -> float:
         """Returns the age of the oldest message at or after one of these offsets, or 0 if there is none."""
         now_ns = self._clock.time_ns()
@@ -202,7 +205,7 @@ class TopicsMonitor:
             return self._catalog.names()
         return []
 
-    def _groups(self, topic: str) -> list[dict[str, Any]]:
+    def _groups(self, topic: str) -> Sequence[dict[str, Any]]:
         with suppress(*_UNREADABLE):
-            return [self._catalog.describe_group(topic, name) for name in self._catalog.group_names(topic)]
+            return self._catalog.describe_groups(topic)
         return []
