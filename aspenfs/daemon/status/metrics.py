@@ -6,7 +6,6 @@ name that ends in `_total` is a counter, and one in `_duration_seconds` a histog
 collected in `document.py`, and `features/cluster_status/tree/tree.py` renders the text format.
 """
 
-import re
 from collections.abc import Mapping
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
@@ -22,7 +21,7 @@ _COUNTERS: Final = {"revision", "committed", "applied", "durable", "syncs", "app
 # By the divisor of a `Successor`: how the help text of the former name ends.
 _UNITS: Final = {1: ".", 1000: ", in milliseconds.", 10**6: ", in microseconds."}
 _HISTOGRAM: Final = "_duration_seconds"
-_HISTOGRAM_PART: Final = re.compile(f"(?<={_HISTOGRAM})_(bucket|sum|count)$")
+_HISTOGRAM_PARTS: Final = tuple(f"{_HISTOGRAM}_{part}" for part in ("bucket", "sum", "count"))
 _BOUNDS: Final = (*(f"{bound_ns / 1e9:f}".rstrip("0").rstrip(".") for bound_ns in BOUNDS_NS), "+Inf")
 # By the kind of `Timings`: the histogram, the label of a group, the counter, and the label of a detail.
 _TIMED: Final = {
@@ -98,9 +97,14 @@ def _labels(labels: Mapping[str, str]) -> str:
 
 def with_types(figures: Mapping[str, float]) -> Metrics:
     """Returns the status field `metrics`: each value with its type, plus `aspen_build_info`."""
-    metrics = {f"aspen_{name}": {"type": _type(name), "value": value} for name, value in figures.items()}
-    release = {"type": "gauge", "labels": {"release": installed.release()}, "value": 1}
-    return {**metrics, "aspen_build_info": release}
+    metrics = {
+        f"aspen_{name}": {"type": _type(_family(name)), "value": value} for name, value in figures.items()
+    }
+    return {**metrics, "aspen_build_info": _build_info()}
+
+
+def _build_info() -> dict[str, Any]:
+    return {"type": "gauge", "labels": {"release": installed.release()}, "value": 1}
 
 
 def for_prometheus(figures: Mapping[str, float]) -> Metrics:
@@ -114,22 +118,28 @@ def for_prometheus(figures: Mapping[str, float]) -> Metrics:
         if successor := SUCCESSORS.get(family):
             scaled = value if successor.divisor == 1 else value / successor.divisor
             families.setdefault(successor.name, {})[successor.name + name[len(family) :]] = scaled
-    together = {name: value for series in families.values() for name, value in series.items()}
-    return {
-        name: {**metric, "family": _family(name), "help": _help(_family(name).removeprefix("aspen_"))}
-        for name, metric in with_types(together).items()
-    }
+    metrics: Metrics = {}
+    for family, series in families.items():
+        heading = _heading(family)
+        metrics |= {f"aspen_{name}": {**heading, "value": value} for name, value in series.items()}
+    metrics["aspen_build_info"] = _heading("build_info") | _build_info()
+    return metrics
+
+
+def _heading(family: str) -> dict[str, str]:
+    return {"type": _type(family), "family": f"aspen_{family}", "help": _help(family)}
 
 
 def _family(name: str) -> str:
     """Returns a series' name without its labels, and without a histogram's _bucket, _sum or _count."""
-    return _HISTOGRAM_PART.sub("", name.partition("{")[0])
+    unlabelled = name.partition("{")[0]
+    return unlabelled.rpartition("_")[0] if unlabelled.endswith(_HISTOGRAM_PARTS) else unlabelled
 
 
-def _type(name: str) -> str:
-    if _family(name).endswith(_HISTOGRAM):
+def _type(family: str) -> str:
+    if family.endswith(_HISTOGRAM):
         return "histogram"
-    return "counter" if name in _COUNTERS or _family(name).endswith("_total") else "gauge"
+    return "counter" if family in _COUNTERS or family.endswith("_total") else "gauge"
 
 
 def _help(family: str) -> str:
