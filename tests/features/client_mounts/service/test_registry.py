@@ -3,6 +3,7 @@
 from contextlib import suppress
 
 import pytest
+import trio
 
 from aspenfs import errors
 from aspenfs.access.core.router import CallerCredentials
@@ -86,3 +87,24 @@ async def test_an_export_needs_the_right_to_write_its_policy():
     with pytest.raises(errors.AccessDenied):
         await registry.put(EXPORT, None, CallerCredentials(token))
     assert await registry.find("web") is None
+
+
+@in_trio
+async def test_other_tasks_run_while_the_clients_are_listed():
+    registry = Registry((await Secrets().init()).core)
+    await registry.put(EXPORT, None, ROOT)
+    for number in range(40):
+        await registry.add("web", f"c{number}", 3600, ROOT)
+    turns = 0
+
+    async def count_turns():
+        nonlocal turns
+        while True:
+            await trio.lowlevel.checkpoint()
+            turns += 1
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(count_turns)
+        assert len(await registry.clients()) == 40
+        nursery.cancel_scope.cancel()
+    assert turns >= 20
