@@ -35,7 +35,7 @@ from aspenfs.features.secrets.core.pki import (
     roles,
     sans,
 )
-from aspenfs.features.secrets.core.pki.authority import PkiAuthority, expiry_s
+from aspenfs.features.secrets.core.pki.authority import PkiAuthority, expiry_s, key_identifier
 from aspenfs.features.secrets.core.pki.certificates import CertificateSigner
 from aspenfs.features.secrets.core.pki.keys import KeyKind, PrivateKey
 from aspenfs.features.secrets.core.pki.lifetime import (
@@ -376,7 +376,7 @@ def _answer(
     serial = serial_text(certificate.serial_number)
     shown |= {
         "serial_number": serial,
-        "authority_key_id": output_formats.authority_key_id(certificate),
+        "authority_key_id": key_identifier(authority.certificate(place.issuer)).hex(":"),
         "not_before": int(certificate.not_valid_before_utc.timestamp()),
         "expiration": expiration,
     }

@@ -248,4 +248,4 @@ def serial_path(serial: int) -> str:
 def serial_text(serial: int | str) -> str:
     """Formats a serial number for display, as in 3f:0a:92."""
     path = serial if isinstance(serial, str) else serial_path(serial)
-    return ":".join(path[at : at + 2] for at in range(0, len(path), 2))
+    return bytes.fromhex(path).hex(":")

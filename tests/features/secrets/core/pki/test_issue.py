@@ -30,6 +30,8 @@ def test_an_issued_certificate_comes_with_key_chain_serial_and_expiration() -> N
         assert made["private_key_type"] == "ec"
         assert made["issuing_ca"] == root["certificate"]
         assert made["ca_chain"] == [root["certificate"]]
+        named_issuer = shown.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
+        assert made["authority_key_id"] == named_issuer.key_identifier.hex(":")
         assert made["expiration"] == shown.not_valid_after_utc.timestamp()
         assert made["serial_number"].replace(":", "") == f"{shown.serial_number:x}".rjust(
             len(made["serial_number"].replace(":", "")), "0"
