@@ -40,6 +40,7 @@ def test_markdown_has_no_scripts_and_no_pictures_of_other_sites(text: str) -> No
         ("(https://example.org/a).", 'href="https://example.org/a"'),
         ("(https://example.org/a_(b)).", ">https://example.org/a_(b)</a>)."),
         ("https://example.org/a#b(), c", ">https://example.org/a#b()</a>, c"),
+        ("https://example.org/a(b)))).)", ">https://example.org/a(b)</a>))).)"),
         ("[https://example.org/?a[]]", ">https://example.org/?a[]</a>]"),
         ("# Merge\n# Merge", 'id="text-merge-1"'),
         ("|a|\n|-:|", '<th class="right">'),
