@@ -72,7 +72,7 @@ class ClusterClock:
 
     def __init__(self, host: Clock) -> None:
         self._host_ns = host.time_ns
-        self._boot_ns = self.monotonic_ns = host.monotonic_ns
+        self.monotonic_ns = host.monotonic_ns  # the boot time
         self._node = 0
         self._voters: Callable[[], Collection[int]] = lambda: (0,)
         self._ask_members: Callable[[], Awaitable[None]] = _ask_nobody
@@ -84,7 +84,7 @@ class ClusterClock:
     def time_ns(self) -> int:
         chosen = _CHOSEN.get()
         if chosen is not None and chosen.is_in_force:
-            return self._boot_ns() + chosen.offset_ns
+            return self.monotonic_ns() + chosen.offset_ns
         return self._host_ns()
 
     def join(
@@ -97,7 +97,7 @@ class ClusterClock:
 
     def note(self, node: int, ahead_ns: int, round_trip_ns: int = 0) -> None:
         """Records how far another member's wall clock is ahead of this host's."""
-        boot_ns = self._boot_ns()
+        boot_ns = self.monotonic_ns()
         own_offset_ns = self._host_ns() - boot_ns
         reading = _Reading(boot_ns - round_trip_ns, own_offset_ns + ahead_ns, own_offset_ns)
         former = self._readings.get(node)
@@ -110,7 +110,7 @@ class ClusterClock:
 
     def correction_ns(self) -> int:
         """Returns how far the majority's time is ahead of this host's; 0 if it agrees or is unknown."""
-        boot_ns = self._boot_ns()
+        boot_ns = self.monotonic_ns()
         own_offset_ns = self._host_ns() - boot_ns
         known = self._correction
         if known is None or boot_ns > known.until_ns or abs(own_offset_ns - known.own_offset_ns) > _JUMP_NS:
@@ -121,14 +121,15 @@ class ClusterClock:
 
     async def compare(self) -> None:
         """Asks the other members for their time at once, unless a majority has been compared."""
-        has_just_asked = self._asked_ns is not None and self._boot_ns() - self._asked_ns < _COMPARE_AGAIN_NS
+        boot_ns = self.monotonic_ns()
+        has_just_asked = self._asked_ns is not None and boot_ns - self._asked_ns < _COMPARE_AGAIN_NS
         if not has_just_asked and self.verdict().renewal_ns is None:
             jump_seen_ns = self._jump_seen_ns
             await self._ask_by_host_clock()
             if self._jump_seen_ns != jump_seen_ns:  # that has outdated these readings too
                 await self._ask_by_host_clock()
             is_in_vain = self.verdict().renewal_ns is None
-            self._asked_ns = self._boot_ns() if is_in_vain else None
+            self._asked_ns = self.monotonic_ns() if is_in_vain else None
 
     async def _ask_by_host_clock(self) -> None:
         # Measured against the time that was chosen for some work, all would seem to agree with this host.
@@ -155,7 +156,7 @@ class ClusterClock:
 
     def _clocks_of(self, voters: Collection[int], own_ns: int) -> list[int]:
         """Returns the present times of those voters whose clocks are known."""
-        boot_ns = self._boot_ns()
+        boot_ns = self.monotonic_ns()
         clocks_ns = []
         for node in voters:
             if node == self._node:

@@ -178,7 +178,7 @@ async def _save_rule(repository_visit: RepositoryVisit, requester: Requester) ->
     """Changes the edited fields of a rule, or adds a rule."""
     visit = repository_visit.visit
     settings = repository_visit.repository.settings
-    index = _locate_rule(repository_visit)
+    index = _point_form_at_rule(repository_visit)
     former = settings.rules[index] if index < len(settings.rules) else RefRule("")
     fields = _rule_fields(former) | visit.shown.edits(**_rule_fields(former))
     refs = fields["refs"].strip()
@@ -207,7 +207,7 @@ async def _save_rule(repository_visit: RepositoryVisit, requester: Requester) ->
 async def _remove_rule(repository_visit: RepositoryVisit, requester: Requester) -> RefRule:
     visit = repository_visit.visit
     settings = repository_visit.repository.settings
-    index = _locate_rule(repository_visit)
+    index = _point_form_at_rule(repository_visit)
     if index == len(settings.rules):
         raise errors.InvalidArgument("there is no such rule: reload the page")
     removed = settings.rules[index]
@@ -218,8 +218,9 @@ async def _remove_rule(repository_visit: RepositoryVisit, requester: Requester) 
     return removed
 
 
-def _locate_rule(repository_visit: RepositoryVisit) -> int:
-    """Returns the index of the form's rule, or for a new one their count. Raises Stale if it is gone.
+def _point_form_at_rule(repository_visit: RepositoryVisit) -> int:
+    """Writes the present index of the form's rule into the form, and returns it. For a new rule, that is
+    their count. If the rule is gone, it fills the form for a new one, and raises Stale.
 
     Rules move when an earlier one is removed, so the form's own index tells only where to show it again.
     """
