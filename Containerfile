@@ -2,7 +2,7 @@
 #
 #   tools/package && podman build -t aspenfs -f Containerfile dist
 #
-# BASE must be the Debian release on which the package was built.
+# BASE must be the Debian release on which the package was built. The package brings its own Python.
 ARG BASE=docker.io/library/debian:12-slim
 FROM $BASE
 RUN --mount=type=bind,target=/packages \

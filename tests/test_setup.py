@@ -1,6 +1,7 @@
 """What `tools/setup/lib.sh` does about packages that another tool has changed, or that it cannot install."""
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -10,6 +11,7 @@ LIBRARY = Path(__file__).parents[1] / "tools/setup/lib.sh"
 
 
 def run(checkout, script, **variables):
+    shutil.copy(LIBRARY.parents[2] / ".python-version", checkout)
     command = ["bash", "-euo", "pipefail", "-c", f'. "$0"; {script}', LIBRARY]
     environment = {"PATH": os.environ["PATH"], "TOOL": "tools/test", "ROOT": str(checkout), **variables}
     return subprocess.run(command, env=environment, capture_output=True, text=True)
@@ -49,3 +51,13 @@ def test_only_a_run_of_everything_ends_for_a_program_that_cannot_be_installed(tm
     assert process.returncode == (1 if everything else 0)
     assert process.stdout.endswith("the tests that need them: absent\n") != bool(everything)
     assert "absent" in process.stderr
+
+
+@pytest.mark.parametrize("knows_c23", [True, False])
+def test_only_a_compiler_without_c23_is_replaced(tmp_path, knows_c23):
+    gcc = tmp_path / "aspenfs/gcc-16"
+    gcc.mkdir(parents=True)
+    (gcc / "complete").touch()
+    compiler = "true" if knows_c23 else "false"
+    process = run(tmp_path, "need_c23_compiler; printenv CC", CC=compiler, XDG_CACHE_HOME=str(tmp_path))
+    assert process.stdout.strip() == (compiler if knows_c23 else f"{gcc}/bin/gcc --sysroot=/")

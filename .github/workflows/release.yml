@@ -13,6 +13,8 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - name: Install micromamba, which brings Python and GCC to Debian 12
+        run: '"$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/mamba" --override-channels --channel conda-forge micromamba'
       - name: Build the Debian package, the wheel and aspen.pyz on Debian 12
         env:
           DEBFULLNAME: The aspenfs maintainers
@@ -20,7 +22,9 @@ jobs:
         run: >-
           docker run --rm --init --env DEBFULLNAME --env DEBEMAIL --env GITHUB_REF_NAME
           --volume "$PWD:/source:ro" --volume "$RUNNER_TEMP/release:/release"
-          debian:12 sh -c 'cp -r /source /aspenfs && /aspenfs/tools/dist "$GITHUB_REF_NAME" && cp /aspenfs/dist/release/* /release'
+          --volume "$RUNNER_TEMP/mamba/bin/micromamba:/usr/local/bin/micromamba:ro"
+          debian:12 sh -c 'cp -r /source /aspenfs && /aspenfs/.github/with-toolchain /aspenfs/tools/dist "$GITHUB_REF_NAME"
+          && cp /aspenfs/dist/release/* /release'
       - uses: actions/upload-artifact@v4
         with:
           name: release

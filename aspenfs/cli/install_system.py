@@ -227,7 +227,7 @@ def _warn_if_closed() -> None:
     lines = [
         "warning: other users and their services cannot run `aspen`, "
         f"because {closed[0]} is not accessible to them.",
-        "  Either install it in a world-readable directory, with the system's Python; the data stays:",
+        "  Either install it and its Python in world-readable directories; the data stays:",
         "    (umask 022; git clone REPOSITORY_URL /opt/aspenfs) && /opt/aspenfs/tools/up --install",
         "  or give them access, which also exposes the other world-readable files there:",
     ]

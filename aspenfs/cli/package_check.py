@@ -1,6 +1,6 @@
 """Runs `upgrade_checks.py` for the mounts of the Debian package, before dpkg unpacks a new one.
 
-The package's preinst calls it without arguments, as root, from a copy of the new release's modules. Like
+The package's preinst calls it without arguments, as root, from a temporary copy of the new build. Like
 `package_upgrade.py` it then reads only /proc, and calls itself as each keeper's user, with the state
 directory as its argument. It exits 1 if a mount must not be upgraded yet.
 """
@@ -12,7 +12,6 @@ from aspenfs import errors
 from aspenfs.cli import upgrade_checks
 from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.cli.package_upgrade import check_mounts, node_processes
-from aspenfs.host import installed
 from aspenfs.host.paths import StateDirectory
 
 
@@ -29,8 +28,8 @@ def _check_mount(directory: StateDirectory) -> int:
 def main() -> int:
     if sys.argv[1:]:
         return _check_mount(StateDirectory(Path(sys.argv[1])))
-    python = ["env", f"PYTHONPATH={installed.LOCATION}", sys.executable, "-B", "-P"]
-    return 0 if check_mounts(list(node_processes()), [*python, "-m", "aspenfs.cli.package_check"]) else 1
+    check = [sys.executable, "-I", "-B", "-m", "aspenfs.cli.package_check"]
+    return 0 if check_mounts(list(node_processes()), check) else 1
 
 
 if __name__ == "__main__":

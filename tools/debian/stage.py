@@ -1,6 +1,7 @@
-"""`stage.py ROOT` writes the package's links, system files, manual and copyright file below ROOT.
+"""`stage.py ROOT NOTICE` writes the package's links, system files, manual and copyright file below ROOT.
 
 tools/package runs it with the Python environment that it has built, so it describes that environment.
+NOTICE is the file in which `bundle_python.py` has described the Python itself.
 """
 
 import gzip
@@ -18,8 +19,9 @@ CHECKOUT = Path(__file__).parents[2]
 CURRENT = "usr/lib/aspenfs/current"  # postinst makes this link
 LICENCE_FILE = re.compile(r"licen[cs]e|copying|notice", re.IGNORECASE)
 INTRODUCTION = """\
-The package bundles the Python libraries below, unmodified, in /usr/lib/aspenfs/packaged. The source of each
-is at the address given. OpenSSL, which is compiled into cryptography, is under Apache-2.0.
+The package bundles the software below in /usr/lib/aspenfs/packaged. Python and the shared libraries that it
+loads are conda-forge's builds, without debugging symbols and unused modules, and with Debian's paths for CAs
+and time zones. The libraries from PyPI are unmodified. The OpenSSL in cryptography is under Apache-2.0.
 /usr/share/common-licenses has the full texts of Apache-2.0, GPL-2 and LGPL-2.
 """
 
@@ -83,8 +85,8 @@ def licence_names(part: dict) -> str:
     return ", ".join(one.get("expression") or one.get("id") or one["name"] for one in entries)
 
 
-def write_copyright(root: Path) -> None:
-    paragraphs = [f"aspenfs\n\n{(CHECKOUT / 'LICENSE').read_text()}", INTRODUCTION]
+def write_copyright(root: Path, python_notice: str) -> None:
+    paragraphs = [f"aspenfs\n\n{(CHECKOUT / 'LICENSE').read_text()}", INTRODUCTION, python_notice]
     for library in sorted(metadata.distributions(), key=lambda one: one.name.lower()):
         if library.name != "aspenfs":
             paragraphs += licences(library)
@@ -94,4 +96,4 @@ def write_copyright(root: Path) -> None:
 if __name__ == "__main__":
     write_system_files(Path(sys.argv[1]))
     write_manual(Path(sys.argv[1]))
-    write_copyright(Path(sys.argv[1]))
+    write_copyright(Path(sys.argv[1]), Path(sys.argv[2]).read_text())

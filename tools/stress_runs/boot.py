@@ -556,7 +556,7 @@ def run(arguments: argparse.Namespace) -> int:
     prepare_root(arguments, suite=arguments.release)
     with tempfile.TemporaryDirectory(prefix="aspen-boot-") as scratch:
         packages = reboots.PackagedRoots(arguments.root, Path(scratch), is_foreign=bool(arguments.release))
-        # The checkout's environment needs this machine's Python, which another Debian lacks.
+        # The checkout's environment needs this machine's libfuse, which another Debian lacks.
         return run_on(packages.with_checkout() if arguments.release else arguments.root, packages, arguments)
 
 

@@ -5,7 +5,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from tools.stress_runs.pythons import copy_checkout
+from tests.support.mount.mounting import ROOT
 
 CHECKOUT = "/opt/aspenfs"
 # With chroot(8), the namespace would keep its copies of this machine's mounts, whose daemons could not exit.
@@ -39,9 +39,20 @@ def run_in(root: Path, script: str) -> str:
 
 
 def put_checkout(root: Path, source: Path | None = None) -> None:
-    """Replaces CHECKOUT by a copy of `source`, or of this checkout."""
+    """Replaces CHECKOUT by a copy of `source`, or of this checkout, and adds this machine's micromamba."""
+    if micromamba := shutil.which("micromamba"):
+        shutil.copy(micromamba, root / "usr/local/bin")
     shutil.rmtree(root / CHECKOUT[1:], ignore_errors=True)
     if source is None:
         copy_checkout(root / CHECKOUT[1:])
     else:
         shutil.copytree(source, root / CHECKOUT[1:], symlinks=True)
+
+
+def copy_checkout(target: Path) -> None:
+    """Copies the files that git tracks, with their uncommitted changes."""
+    names = subprocess.check_output(["git", "ls-files", "-z"], cwd=ROOT, text=True).split("\0")
+    for name in filter(None, names):
+        if os.path.lexists(ROOT / name):
+            (target / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(ROOT / name, target / name, follow_symlinks=False)

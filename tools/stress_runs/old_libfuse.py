@@ -62,12 +62,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    if not (micromamba := shutil.which("micromamba")):
+    if not shutil.which("micromamba"):
         arguments.parser.error("micromamba is not on the PATH")
     prepare_root(arguments, "systemd,systemd-sysv,dbus,fuse3", "bullseye")
     with closing(Container()) as box:
         box.install(arguments.root)
         put_checkout(box.root)
-        shutil.copy(micromamba, box.root / "usr/local/bin")
         take_steps(box, [install, serve, as_user])
     return 0

@@ -1,13 +1,15 @@
 """Installs, upgrades and removes the Debian package on a fresh host, under programs that use its mounts.
 
 The host is a container with a private network; this machine's system is not changed. Needs root, FUSE, and
-Debian with the packages systemd-container and debootstrap. docs/dev/testing.md is the manual.
+micromamba, and Debian with the packages systemd-container and debootstrap. docs/dev/testing.md is the manual.
 """
 
 import argparse
+import os
 import platform
 import shutil
 import subprocess
+import sysconfig
 import tempfile
 import time
 from contextlib import closing
@@ -21,6 +23,9 @@ from tools.stress_runs.container import Container, add_root_arguments, prepare_r
 
 PACKAGES = "systemd,systemd-sysv,dbus,procps,curl,man-db"  # nothing that the package must depend on
 HOUSEKEEPERS = "needrestart plocate"
+HOST_SETTINGS = "ca-certificates tzdata"
+LAST_ON_DEBIANS_PYTHON = "0.10.0"
+PYTHON = "/usr/lib/aspenfs/current/bin/python"
 UNIT = "aspenfs@mnt-aspen.service"
 BUILDS = "/usr/lib/aspenfs/builds"
 ANNS_STATE = "/home/ann/.local/state/aspenfs"
@@ -35,10 +40,31 @@ until [ -e /run/stop ]; do count=$((count + 1)); echo $count >&3; sleep 0.05; do
 seq $count | cmp - lines
 echo $count > done
 """
+SERVE_HTTPS = """
+cd /root
+new="openssl req -x509 -newkey rsa:2048 -nodes"
+$new -subj /CN=company -keyout ca.key -out ca.crt
+$new -subj /CN=localhost -addext subjectAltName=DNS:localhost \
+    -CA ca.crt -CAkey ca.key -keyout web.key -out web.crt
+systemd-run --quiet openssl s_server -www -accept 127.0.0.1:8443 -key /root/web.key -cert /root/web.crt
+"""
+FETCH = f"""{PYTHON} -c '
+from urllib.request import urlopen
+from aspenfs.outgoing.tls import client_context
+print(urlopen("https://localhost:8443", context=client_context()).status)'"""
+LEGACY_PROVIDER = """
+[openssl_init]
+providers = both
+[both]
+default = active
+legacy = active
+[active]
+activate = 1
+"""
 
 
 class Host:
-    """The container, with the two packages in /root. Each step goes on from the previous one."""
+    """The container, with the packages in /root. Each step goes on from the previous one."""
 
     def __init__(self, box: Container) -> None:
         self.box = box
@@ -79,7 +105,10 @@ def install(host: Host) -> None:
     """apt installs all that a host needs, and `aspen init` mounts"""
     assert host.sh("command -v python3 fusermount3 aspen", check=False) == ""
     host.apt("install --no-install-recommends /root/old.deb")
-    assert host.sh("command -v cc gcc pip pip3; find /usr/local ! -type d ! -name man", check=False) == ""
+    assert (
+        host.sh("command -v cc gcc pip pip3 python3; find /usr/local ! -type d ! -name man", check=False)
+        == ""
+    )
     assert host.sh("dpkg --verify aspenfs") == ""
     assert "aspen kv get" in host.sh("man aspen")
     assert "state_dir" in host.sh("man mount.aspen")
@@ -101,6 +130,28 @@ def install(host: Host) -> None:
     assert host.sh(f"find {BUILDS} -type f -links 1") == "", "Python had to compile something"
 
 
+def host_settings(host: Host) -> None:
+    """the bundled Python has the host's CAs, OpenSSL settings and time zones, and no packages of a user"""
+    host.apt(f"install --no-install-recommends {HOST_SETTINGS}")
+    host.sh(SERVE_HTTPS)
+    host.wait_until("curl --insecure --silent https://localhost:8443")
+    assert "CERTIFICATE_VERIFY_FAILED" in host.sh(f"! {FETCH}")
+    host.sh("cp /root/ca.crt /usr/local/share/ca-certificates; update-ca-certificates")
+    assert host.sh(FETCH) == "200"
+    host.sh("rm /usr/local/share/ca-certificates/ca.crt; update-ca-certificates --fresh")
+    assert "CERTIFICATE_VERIFY_FAILED" in host.sh(f"! {FETCH}")
+
+    use_md4 = f"""{PYTHON} -c 'import hashlib; hashlib.new("md4")'"""
+    assert "unsupported" in host.sh(f"! {use_md4}")
+    configuration = host.box.read("/etc/ssl/openssl.cnf")
+    host.box.write("/etc/ssl/openssl.cnf", configuration + LEGACY_PROVIDER)
+    host.sh(use_md4)
+    host.box.write("/etc/ssl/openssl.cnf", configuration)
+
+    host.sh(f"""{PYTHON} -c 'import zoneinfo; zoneinfo.ZoneInfo("Asia/Tokyo")'""")
+    assert host.sh(f"{PYTHON} -c 'import site; print(site.ENABLE_USER_SITE)'") == "False"
+
+
 def housekeeping(host: Host) -> None:
     """updatedb skips the mount, and needrestart leaves it alone after an update of a library"""
     host.apt(f"install --no-install-recommends {HOUSEKEEPERS}")
@@ -108,7 +159,7 @@ def housekeeping(host: Host) -> None:
     assert host.sh(search.format(""), check=False) == ""
     assert "/mnt/aspen/files/note" in host.sh(search.format("--prunefs nfs"))
     invocation = host.box.show(UNIT, "InvocationID")
-    host.sh("cd /usr/lib/*-linux-gnu*; file=$(readlink -f libexpat.so.1); cp $file new; mv new $file")
+    host.sh("cd /usr/lib/*-linux-gnu*; file=$(readlink -f libfuse3.so.?); cp $file new; mv new $file")
     assert UNIT in host.sh("needrestart -l -r a").partition("deferred")[2]
     assert host.box.show(UNIT, "InvocationID") == invocation
     host.sh("dpkg --remove needrestart")
@@ -218,6 +269,54 @@ def over_checkout(host: Host) -> None:
     host.sh("aspen check")
 
 
+def refused_upgrade(host: Host) -> None:
+    """on a host with release 0.10.0 and Debian's Python, a forbidden upgrade unpacks nothing"""
+    host.apt("install --no-install-recommends /root/release.deb")
+    host.box.write("/usr/bin/writer", WRITER, 0o755)
+    host.open_fuse_device()
+    host.sh(f"""
+        aspen init demo /mnt/aspen; umount /mnt/aspen; systemctl enable --now {UNIT}
+        aspen secrets init >/dev/null; aspen secrets put secret/db password=hunter2
+        useradd --create-home ann
+        runuser -l ann -c 'aspen init own ~/mnt --listen 127.0.0.1:7421'
+        systemd-run --quiet writer /mnt/aspen
+        systemd-run --quiet --uid=ann writer /home/ann/mnt
+        runuser -u ann -- sh -c 'echo "# nobody" | iconv -t UTF-16 > {ANNS_STATE}/backup-recipients'
+    """)
+    host.wait_until("[ -s /mnt/aspen/files/lines ] && runuser -u ann -- test -s /home/ann/mnt/files/lines")
+    said = host.sh("! apt-get --yes --quiet install --no-install-recommends /root/new.deb")
+    assert "REFUSED for the mount of ann" in said, said
+    assert "backup-recipients" in said, said
+    assert "REFUSED for the mount of root" not in said, said
+    assert host.sh("dpkg --audit; dpkg --verify aspenfs") == ""
+    assert host.sh("ls /usr/lib/aspenfs").split() == ["builds", "current", "packaged"]
+    assert LAST_ON_DEBIANS_PYTHON in host.sh("aspen --version")
+    host.sh(f"rm {ANNS_STATE}/backup-recipients")
+
+
+def change_of_python(host: Host) -> None:
+    """the mounts go to the bundled Python, back, and there again, and their programs see no error"""
+    invocation = host.box.show(UNIT, "InvocationID")
+    for name in ("new", "release", "new"):
+        before = host.current()
+        assert "FAILED" not in host.apt(
+            f"install --no-install-recommends --allow-downgrades /root/{name}.deb"
+        )
+        assert host.build_of() == host.build_of(ANNS_STATE) == host.current() != before
+        assert "hunter2" in host.sh("cat /mnt/aspen/secrets/secret/db")
+    assert host.sh("readlink /proc/$(cat /var/lib/aspenfs/daemon.pid)/exe") == f"{host.current()}/bin/python"
+    host.apt("autoremove")
+    host.sh("[ -e $(readlink /proc/$(cat /var/lib/aspenfs/keeper.pid)/exe) ]")  # it is still Debian's
+    host.crash("/var/lib/aspenfs")
+    assert host.build_of() == host.current()
+    assert host.box.show(UNIT, "InvocationID") == invocation
+    host.sh("touch /run/stop")
+    host.wait_until("[ -s /mnt/aspen/files/done ] && runuser -u ann -- test -s /home/ann/mnt/files/done")
+    host.box.reboot()
+    assert host.build_of() == host.current()
+    host.sh("[ -s /mnt/aspen/files/done ]; aspen check")
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--packages", nargs=2, type=Path, metavar=("OLD", "NEW"), help="in place of building")
     parser.add_argument(
@@ -237,7 +336,9 @@ def build(revision: int, directory: str, other_root: Path | None, source: Path |
     options = ["--revision", str(revision), *([] if shutil.which("lintian") else ["--uncompressed"])]
     if other_root is None:
         command = [(source or ROOT) / "tools/package", *options, "--output", directory]
-        return Path(subprocess.check_output(command, text=True).strip())
+        # Earlier releases let dpkg-shlibdeps find the libgcc of a compiler that is not Debian's.
+        libraries = {"LD_LIBRARY_PATH": f"/lib/{sysconfig.get_config_var('MULTIARCH')}"} if source else {}
+        return Path(subprocess.check_output(command, env=os.environ | libraries, text=True).strip())
     builder = Path(f"{other_root}-builder")
     if not builder.exists():
         subprocess.run(["cp", "-aT", other_root, f"{builder}.new"], check=True)
@@ -263,6 +364,19 @@ def take_steps(box: Container, steps: list) -> None:
         print(f"    ok, {time.monotonic() - began:.0f} s", flush=True)
 
 
+def try_on_fresh_host(root: Path, packages: dict[str, Path], steps: list) -> None:
+    """The host has each package as /root/NAME.deb, and apt has downloaded all that the steps install."""
+    with closing(Container()) as box:
+        box.install(root)
+        run_in(box.root, "apt-get -qq update")
+        for name, package in packages.items():
+            shutil.copy(package, box.root / f"root/{name}.deb")
+            wanted = f"/root/{name}.deb git {HOUSEKEEPERS} {HOST_SETTINGS}"
+            run_in(box.root, f"apt-get -qq install --download-only --no-install-recommends {wanted}")
+        box.boot()
+        take_steps(box, steps)
+
+
 def run(arguments: argparse.Namespace) -> int:
     is_other = arguments.release not in (None, platform.freedesktop_os_release()["VERSION_CODENAME"])
     if is_other and arguments.root == arguments.parser.get_default("root"):
@@ -270,25 +384,23 @@ def run(arguments: argparse.Namespace) -> int:
     prepare_root(arguments, PACKAGES, arguments.release)
     steps = [
         install,
+        host_settings,
         housekeeping,
         moved_state,
         *([] if arguments.no_upgrades else [upgrade, failed_restart]),
         remove,
     ]
-    if not (is_other or arguments.no_upgrades):  # the checkout's environment needs this machine's Python
+    if not (is_other or arguments.no_upgrades):  # the checkout's environment needs this machine's libfuse
         steps.append(over_checkout)
-    with tempfile.TemporaryDirectory(prefix="aspen-package-") as scratch, closing(Container()) as box:
-        packages = arguments.packages or [
-            build(revision, scratch, arguments.root if is_other else None)
-            for revision in ([1] if arguments.no_upgrades else [1, 2])
-        ]
-        box.install(arguments.root)
-        for package, name in zip(packages, ("old", "new"), strict=False):
-            shutil.copy(package, box.root / f"root/{name}.deb")
-        download = "apt-get -qq install --download-only"
-        run_in(box.root, f"apt-get -qq update; {download} /root/old.deb git {HOUSEKEEPERS}")
-        box.boot()
-        take_steps(box, steps)
+    builder = arguments.root if is_other else None
+    with tempfile.TemporaryDirectory(prefix="aspen-package-") as scratch:
+        revisions = [1] if arguments.no_upgrades else [1, 2]
+        packages = arguments.packages or [build(revision, scratch, builder) for revision in revisions]
+        files = dict(zip(("old", "new"), packages, strict=False))
+        try_on_fresh_host(arguments.root, files, steps)
+        if not arguments.no_upgrades:
+            files = {"release": build_release(LAST_ON_DEBIANS_PYTHON, scratch, builder), "new": packages[-1]}
+            try_on_fresh_host(arguments.root, files, [refused_upgrade, change_of_python])
         if not arguments.packages and shutil.which("lintian"):
             return subprocess.call(["lintian", "--allow-root", "--fail-on", "error,warning", packages[-1]])
     return 0

@@ -60,7 +60,7 @@ def stress_runs(seed: int) -> dict[str, str]:
         **dict.fromkeys(("boot", "clients", "torture", "idle", "programs", "monitoring", "weekend"), ""),
         **dict.fromkeys(("etcd", "etcd-memory", "vault", "ssh", "git-commands", "git-ssh", "proxy"), ""),
         **dict.fromkeys(("gitea-import", "vault-import", "etcd-import"), ""),
-        **dict.fromkeys(("pythons", "dependencies", "old-libfuse"), ""),
+        **dict.fromkeys(("dependencies", "old-libfuse"), ""),
     }
     return {name: f"tools/stress {name.partition('/')[0]} {words}".strip() for name, words in options.items()}
 
