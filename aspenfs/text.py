@@ -3,7 +3,7 @@
 import binascii
 import json
 import shlex
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from aspenfs import errors
@@ -72,3 +72,13 @@ def shell_word(name: bytes) -> str:
     # Quotes and backslashes are escaped too, so a shell without $'...' still sees one harmless word.
     escaped = (chr(byte) if 32 <= byte < 127 and byte not in b"'\\" else f"\\{byte:03o}" for byte in name)
     return f"$'{''.join(escaped)}'"
+
+
+def common_prefix(values: Collection[bytes]) -> bytes:
+    """Returns the longest bytes with which all values begin."""
+    first = min(values, default=b"")
+    last = max(values, default=b"")
+    for length, (byte, other_byte) in enumerate(zip(first, last, strict=False)):
+        if byte != other_byte:
+            return first[:length]
+    return first

@@ -14,7 +14,6 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
 from itertools import islice, takewhile
 from operator import attrgetter
-from os.path import commonprefix
 from typing import Final, NamedTuple
 
 import trio
@@ -28,6 +27,7 @@ from aspenfs.state_machine.forgetting import Forgotten
 from aspenfs.state_machine.snapshots import NAMED
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Record, prefix_end
+from aspenfs.text import common_prefix
 
 _PAGE_ROWS: Final = 32  # that are read before other tasks run; each may have a value of 1 MiB
 _STAYS: Final = 0  # the number of a value that is not erased
@@ -240,7 +240,7 @@ class ForgetPlan:
 
     async def _search_journal(self) -> None:
         """Adds the writes that only the journal of events has, which may reach further than the history."""
-        common_start = commonprefix(list(self._spans)) or keys.KEYS  # noqa: RUF071 - keys are no paths
+        common_start = common_prefix(self._spans) or keys.KEYS
         present_start = self._present_value[: journal.KEY_VALUE_BYTES]
         async for _, row in self._rows(journal.ROWS):
             if common_start not in row.value:

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, Self
 
 from aspenfs.limits import MIB
 from aspenfs.stored.hidden_attributes import OWNERS_XATTR, StoredOwners
+from aspenfs.text import common_prefix
 
 Names = tuple[bytes, ...]  # a path from the top of the mount
 Stat = os.stat_result
@@ -119,7 +120,7 @@ def first_difference(one: int, other: int, start: int, end: int) -> int:
         while (size := min(_BLOCK_BYTES, part.stop - start, end - start)) > 0:
             blocks = [os.pread(one, size, start), os.pread(other, size, start)]
             if blocks[0] != blocks[1]:
-                return start + len(os.path.commonprefix(blocks))  # noqa: RUF071 – they are no paths
+                return start + len(common_prefix(blocks))
             start += size
     return end
 
