@@ -67,7 +67,7 @@ def test_no_body_is_an_object_without_fields() -> None:
         (b'{"a":"\\uD800"}', "surrogate"),
         (b'{"a":1} x', "not JSON"),
         (b'{"a":' * 500 + b"1" + b"}" * 500, "levels deep"),
-        (b'{"a":' + b"[" * 5000 + b"]" * 5000 + b"}", "nested too deeply"),
+        (b'{"a":' + b"[" * 5000 + b"]" * 5000 + b"}", "nested (too deeply|more than)"),  # by the stack
     ],
 )
 def test_what_is_refused_is_named(body: bytes, cause: str) -> None:
