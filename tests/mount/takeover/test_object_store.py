@@ -71,9 +71,11 @@ def test_calls_wait_for_their_upload_through_restarts_of_member_and_client(scene
             scene.waiter(node, opened % ("closed", 0), put, "close(f)"),
             scene.waiter(node, opened % ("log", "O_APPEND | O_DSYNC"), f"count = {put}"),
         ]
-        for call in ("posix_fallocate(f, 0, 1)", "copy_file_range(g, f, 1, 0, 1) and None"):
-            first = opened % (call[:4], 0), put, "g = open(f'/proc/self/fd/{f}', O_RDONLY)"
-            waiters.append(scene.waiter(node, *first, opened % (call[:4], "O_DSYNC"), call))
+        copy = "libc.copy_file_range(g, None, f, None, 1, 0) != 1 or None"  # not every Python has that call
+        for name, call in {"allocated": "posix_fallocate(f, 0, 1)", "copied": copy}.items():
+            first = opened % (name, 0), put, "g = open(f'/proc/self/fd/{f}', O_RDONLY)"
+            second = opened % (name, "O_DSYNC"), "lseek(f, 1, 0)", "libc = __import__('ctypes').CDLL(None)"
+            waiters.append(scene.waiter(node, *first, *second, call))
         idle += [scene.caller(node, opened % (name, 0), put) for name in ("a", "b")]
     scene.restart(scene.member)
     scene.client.sh("ls files")
