@@ -7,7 +7,7 @@ from collections.abc import Callable
 import trio
 
 from aspenfs import errors
-from aspenfs.chunks.bucket.port import ListedObject, Read, T
+from aspenfs.chunks.bucket.port import ListedObject, Read
 from aspenfs.limits import BUCKET_PAGE_NAMES
 
 
@@ -43,7 +43,7 @@ class MemoryBucket:
             raise errors.OutOfRange(f"{self.url}/{name} is too short")
         return self.objects[name][offset:][:length]
 
-    async def stream(self, name: str, offset: int, length: int, consume: Callable[[Read], T]) -> T:
+    async def stream[T](self, name: str, offset: int, length: int, consume: Callable[[Read], T]) -> T:
         return consume(io.BytesIO(await self.get(name, offset, length)).read)
 
     async def delete(self, name: str) -> None:
