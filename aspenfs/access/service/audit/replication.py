@@ -2,10 +2,10 @@
 
     audit.progress   nil               ->   map {heads: each trail's newest hash, copied: node ids}
     audit.pull       [trail, Cursor]   ->   Piece
-    audit.last_pull  node id           ->   whether this member's replica of that node lacks nothing
+    audit.last_pull  node id           ->   whether this member lacks none of the records on that node
 
 The holder pulls, so writing a record involves no other member. The files are described in
-`replica_files.py`, and their bound in `replica_space.py`.
+`replica_files.py`, and their bound in `replica_space.py`. `removed_members.py` passes replicas on.
 """
 
 import logging
@@ -25,6 +25,7 @@ from aspenfs.access.service.audit import replica_files, replica_space
 from aspenfs.access.service.audit.condenser import condense_in_child
 from aspenfs.access.service.audit.directories import directory_of
 from aspenfs.access.service.audit.member_requests import MemberRequests
+from aspenfs.access.service.audit.removed_members import RemovedMembersReplicas
 from aspenfs.access.service.audit.replica_files import PIECE_BYTES, Cursor, Piece, replica_of
 from aspenfs.access.service.audit.trail import AuditTrail
 from aspenfs.host import recurring
@@ -79,6 +80,7 @@ class TrailReplication:
             _LAST_PULL: self._answer_last_pull,
         }
         self._requests = MemberRequests(node, peers, handlers)
+        self._removed = RemovedMembersReplicas(node, self._top, peers, bytes_max, self._forget_room)
 
     def notes(self) -> list[str]:
         """Returns the line of `aspen status` that names the members whose trails are not copied."""
@@ -127,6 +129,7 @@ class TrailReplication:
         if self._may_copy():
             for node, answer in answers.items():
                 await self._copy_member(node, answer["heads"])
+            await self._removed.fetch_missing(answers, self._members())
         else:
             self._copied.clear()
         self._note_uncopied(others, answers)
@@ -190,6 +193,9 @@ class TrailReplication:
             self._copied = {node: {} for node in self._copied}  # an idle member's files may be gone too
         return self._room_bytes >= PIECE_BYTES
 
+    def _forget_room(self) -> None:
+        self._room_bytes = 0  # so the next round counts and trims
+
     # --- removals ---
 
     async def before_removal(self, node: int) -> list[str]:
@@ -208,5 +214,6 @@ class TrailReplication:
         with trio.move_on_after(LAST_PULL_S), suppress(OSError):
             if self._may_copy() and all([await self._pull(node, trail) for trail in TRAILS]):
                 await run_sync(replica_files.mark_final, replica)
-                return await run_sync(replica_files.is_unbroken, replica)
+                has_its_replicas = await self._removed.fetch_missing([node], self._members())
+                return has_its_replicas and await run_sync(replica_files.is_unbroken, replica)
         return False

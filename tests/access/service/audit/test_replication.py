@@ -12,14 +12,14 @@ from aspenfs import errors
 from aspenfs.access.cli import audit
 from aspenfs.access.core.audit.names import SECRETS, TRAILS
 from aspenfs.access.core.audit.records import AuditRecord
-from aspenfs.access.service.audit import replica_files, replica_space
+from aspenfs.access.service.audit import removed_members, replica_files, replica_space
 from aspenfs.access.service.audit.condensed import condensed_files, counted_bytes
 from aspenfs.access.service.audit.directories import directory_of, files
 from aspenfs.access.service.audit.pages import AuditQuery, read_page, searched_files
 from aspenfs.access.service.audit.replica_choice import ReplicaChoice
 from aspenfs.access.service.audit.replica_files import CopyExtent, replica_of
 from aspenfs.access.service.audit.replication import LAST_PULL_S, TrailReplication
-from aspenfs.limits import GIB
+from aspenfs.limits import GIB, MIB
 from tests.access.service.audit.place import Place
 from tests.support.control.calling import REFUSED, Aspen
 
@@ -218,6 +218,62 @@ def test_a_member_that_hangs_delays_its_removal_only_briefly(members):
     clock = MockClock(autojump_threshold=0.05)
     assert "keep audit/" in trio.run(holder.copies.before_removal, 2, clock=clock)[0]
     assert clock.current_time() == LAST_PULL_S
+
+
+def add_voter(members, node, tmp_path):
+    members[node] = Member(members, node, tmp_path / str(node))
+    members[node].is_holder = True
+    return members[node]
+
+
+def test_a_trail_outlives_all_members_that_were_there_with_it(members, tmp_path, monkeypatch):
+    monkeypatch.setattr(removed_members, "PIECE_BYTES", 1000)
+    first, source, _ = members
+    cluster = first.members
+    for count in (3, 700):
+        source.write(count)
+        first.copy()
+    assert trio.run(first.copies.before_removal, 2) == []
+    del cluster[2], cluster[3]
+    add_voter(cluster, 4, tmp_path).copy()
+    del cluster[1]  # it is lost, without a last pull
+    last = add_voter(cluster, 5, tmp_path)
+    assert trio.run(last.copies.before_removal, 4) == []
+    replica = replica_of(last.top, 2)
+    assert reads(replica) == 703
+    assert replica_files.extents_of(replica)[SECRETS].is_final
+    assert {path.stat().st_mode & 0o077 for path in [replica, *replica.rglob("*")]} == {0}
+    last.aspen("audit verify")
+
+
+def test_a_new_voter_takes_the_largest_copy_of_a_removed_member(members, tmp_path):
+    lagging, source, current = members
+    current.is_holder = True
+    for holder in (lagging, current):
+        source.write(5)
+        holder.copy()
+    del source.members[2]
+    assert reads(add_voter(source.members, 4, tmp_path).copy()) == 10
+
+
+@pytest.mark.parametrize("cause", ["space", "network"])
+def test_a_removal_warns_while_the_member_alone_has_an_older_trail(members, tmp_path, disk, cause):
+    leaving, source, _ = members
+    cluster = leaving.members
+    source.write(5)
+    replica = leaving.copy()
+    del cluster[2], cluster[3]
+    new = add_voter(cluster, 4, tmp_path)
+    if cause == "space":
+        disk.room = replica_space.FREE_BYTES_MIN + 2 * MIB
+        (replica / "0000000000000001.1.diverged").write_bytes(bytes(3 * MIB))
+    else:
+        del leaving.handlers["audit.read_replica"]
+    assert "keep audit/" in trio.run(new.copies.before_removal, 1)[0]
+    assert not replica_of(new.top, 2).exists()
+    disk.room = 100 * GIB
+    leaving.restart()
+    assert reads(new.copy()) == 5
 
 
 def test_a_search_joins_the_copies_of_two_holders_and_tells_an_empty_trail_from_a_missing_one():
