@@ -37,7 +37,7 @@ from aspenfs.features.forge.core.tracker.items import (
     ReviewThread,
     TrackerItem,
 )
-from aspenfs.features.forge.core.tracker.progress import progress_of, tally_of
+from aspenfs.features.forge.core.tracker.progress import tally_of
 from aspenfs.features.forge.core.tracker.revisions import PatchChanges, parse_position
 from aspenfs.features.forge.core.tracker.stacks import stack_warnings
 from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX, Tracker
@@ -171,10 +171,10 @@ def _summary(item: TrackerItem) -> dict[str, Any]:
     return summary
 
 
-def _listed(repository: Repository, item: TrackerItem) -> dict[str, Any]:
+async def _listed(tracker: Tracker, item: TrackerItem) -> dict[str, Any]:
     summary = _summary(item)
     if item.kind == PATCH:
-        summary["progress"] = progress_of(repository, item)._asdict()
+        summary["progress"] = (await tracker.progress(item))._asdict()
     return summary
 
 
@@ -214,7 +214,7 @@ async def _list(request: _Request) -> None:
     while remaining > 0 and (
         page := await request.tracker.items(kind, state, before=before, limit=remaining, **filters)
     ):
-        await request.send(_listed(request.repository, item) for item in page)
+        await request.send([await _listed(request.tracker, item) for item in page])
         before = page[-1].number
         remaining -= len(page)
 

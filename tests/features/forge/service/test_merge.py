@@ -81,6 +81,9 @@ def test_an_approval_ends_only_if_a_line_that_the_target_has_hidden_would_return
         if move == "revert before the form is sent":
             await tracker.review(1, BOB, "approve", tip=squashed)
         await team.protect(approvals=1)
+        assert (await tracker.progress(tracker.item(1))).approvals == (move == "another line")
+        waiting = await team.forge.waiting.of(BOB, lambda _: True)
+        assert len(waiting["review"]) == (move != "another line")
         if move != "another line":
             reason = "main has moved, so the merge would bring changes that bob was not shown"
             assert reason in (await tracker.status(tracker.item(1)))[0]

@@ -148,6 +148,11 @@ class TrackerItem(NamedTuple):
         ]
 
     @property
+    def has_approval(self) -> bool:
+        """Whether an approval stands, unless the target has moved."""
+        return any(review.verdict == APPROVE for review in self.standing_reviews)
+
+    @property
     def outgrown(self) -> list[Review]:
         """The approvals of a diff that lacks some of what the merge would now bring (`reviewed_diff.py`)."""
         marked = self._listed(OUTGROWN_MARK)
