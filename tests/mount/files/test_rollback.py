@@ -704,7 +704,7 @@ def test_a_name_outside_the_path_keeps_its_contents(folder: Folder) -> None:
     folder.sh(ANN, "mkdir p; echo old > p/f; ln p/f outside")
     good = folder.now()
     folder.sh(ANN, "echo new > outside")
-    folder.rollback(ANN, "p", "--before", good)
+    assert "its other hard links were not rolled back" in folder.rollback(ANN, "p", "--before", good).out
     assert folder.sh(ANN, "cat p/f outside") == "old\nnew\n"
 
 

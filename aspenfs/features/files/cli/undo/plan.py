@@ -58,6 +58,7 @@ class Step(NamedTuple):
     source: Names = ()  # the live path of a rename
     reason: str = ""  # for SKIP
     other_names: Sequence[Names] = ()  # the hard links that change with an inode that is mended in place
+    leaves_links: bool = False  # the replaced inode has names that the rollback does not change
 
 
 class Copy(NamedTuple):
@@ -80,6 +81,7 @@ class Plan:
         self._other_names = Counter[int]()
         self._renames: dict[Names, Names] = {}  # from the missing path to the newer one
         self._mended_with = defaultdict[Names, list[Names]](list)  # the `other_names` of steps
+        self._leaving_links = set[Names]()  # the paths of the steps with `leaves_links`
         self._units = self._whole_units()
         if deletes:
             self._find_renames()
@@ -206,7 +208,9 @@ class Plan:
                     self._other_names[pair.live.st_ino] -= 1
         taken = set[int]()  # the live inodes that stay
         for old_ino, pairs in groups.items():
-            copy = self._staying(pairs, taken)
+            names = Counter(pair.live.st_ino for pair in pairs if pair.live)
+            shared = {ino for ino, count in names.items() if self._other_names[ino] > count}
+            copy = self._staying(pairs, taken, shared)
             if copy is not None:
                 self.copies[old_ino] = copy
                 taken.add(copy.ino)
@@ -214,21 +218,23 @@ class Plan:
                 assert pair.live is not None
                 if copy is None or pair.live.st_ino != copy.ino:
                     pair.difference = Difference.CONTENTS
+                    if pair.live.st_ino in shared:
+                        self._leaving_links.add(pair.path)
                 elif pair.path != copy.path and pair.difference is not Difference.NONE:
                     pair.difference = Difference.NONE
                     self._mended_with[copy.path].append(pair.path)
 
-    def _staying(self, pairs: list[Pair], taken: set[int]) -> Copy | None:
-        """Returns the name of an old inode whose live inode is right, or can be mended in place."""
-        names = Counter(pair.live.st_ino for pair in pairs if pair.live)
+    def _staying(self, pairs: list[Pair], taken: set[int], shared: set[int]) -> Copy | None:
+        """Returns the name of an old inode whose live inode is right, or can be mended in place.
+
+        The `shared` inodes have further names than `pairs`, which mending would change too.
+        """
         for pair in sorted(pairs, key=lambda pair: pair.difference.value):
             assert pair.live is not None
             ino = pair.live.st_ino
-            changes_other_names = self._other_names[ino] > names[ino]
             can_be_mended = pair.difference is Difference.ATTRIBUTES or self._needs_rewrite(pair)
-            if ino not in taken and (
-                pair.difference is Difference.NONE or (can_be_mended and not changes_other_names)
-            ):
+            is_usable = pair.difference is Difference.NONE or (can_be_mended and ino not in shared)
+            if is_usable and ino not in taken:
                 return Copy(pair.path, ino)
         return None
 
@@ -270,7 +276,9 @@ class Plan:
             if pair.unit is None and (action := self._action(pair)):
                 reason = reason_of(pair.error) if pair.error else ""
                 source = self._renames.get(pair.path, ())
-                yield Step(action, pair.path, [pair], source, reason, self._mended_with.get(pair.path, ()))
+                other_names = self._mended_with.get(pair.path, ())
+                leaves_links = pair.path in self._leaving_links
+                yield Step(action, pair.path, [pair], source, reason, other_names, leaves_links)
 
     def _unit_step(self, path: Names, pairs: list[Pair]) -> Step:
         top = pairs[0]

@@ -226,6 +226,8 @@ class Rollback:
         copied = (pair.old for pair in step.pairs if pair.old and pair.difference is not Difference.NONE)
         if owners := sorted({owner_text(old.st_uid) for old in copied if not self._user.owns(old.st_uid)}):
             return f"it is yours now, and belonged to {' and '.join(owners)}"
+        if step.leaves_links:
+            return "as a separate file; its other hard links were not rolled back"
         if step.action is Action.REPLACE_DATABASE and top.old is not None:
             return "with its journals"
         return ""
