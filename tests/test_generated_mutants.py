@@ -6,12 +6,15 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from tools.mutation import guard_calls, survivors
-from tools.mutation.campaign import CALLERS, GUARDS
-from tools.mutation.faults import add_switches
+from tools.mutation.campaign import CALLERS, CAUGHT, GUARDS, Campaign, Target
+from tools.mutation.faults import SWITCH_MODULE, add_switches
+from tools.mutation.forks import Outcome, Result
 
 ROOT = Path(__file__).resolve().parents[1]
 PRODUCT = """def is_expired(age, is_pinned):
@@ -178,6 +181,29 @@ def test_a_run_finds_the_survivors_and_a_hanging_test_leaves_nothing_behind(proj
     for pid, directory in map(str.split, leftovers):
         assert not Path("/proc", pid).exists()
         assert not Path(directory).exists()
+
+
+def test_a_slow_shared_fixture_costs_one_hang_and_not_one_for_each_test(monkeypatch):
+    _, (fault, *_) = add_switches("product.py", PRODUCT, 1)
+    tests = [Mock(nodeid=f"test_file.py::test_{number}") for number in range(10)]
+    fixture_s, hung = 20, []
+
+    def run(limits_s, fault_number):
+        first = next(iter(limits_s))
+        if fault_number == switch.NO_FAULT:
+            marks = [(fault.number, switch.DIFFERS)]
+            return [Result(test, Outcome.PASSED, fixture_s * (test is first), marks) for test in limits_s]
+        if limits_s[first] < fixture_s:
+            hung.append(first)
+            return [Result(first, Outcome.HUNG)]
+        return [Result(first, Outcome.FAILED)]
+
+    switch = SimpleNamespace(NO_FAULT=0, DIFFERS=2)
+    monkeypatch.setitem(sys.modules, SWITCH_MODULE, switch)
+    monkeypatch.setattr("tools.mutation.campaign.Forks", lambda *_: SimpleNamespace(run=run))
+    campaign = Campaign([Target("product.py", [fault], ["test_file.py"])], Path(), 0)
+    campaign.pytest_runtestloop(SimpleNamespace(testsfailed=0, items=tests))
+    assert (campaign.verdicts, len(hung)) == ({fault: CAUGHT}, 1)
 
 
 def test_a_guard_is_known_by_its_name_and_receiver():

@@ -212,11 +212,17 @@ class Campaign:
     def _judge(self, fault: Fault, tests: Sequence[pytest.Item]) -> tuple[str, str]:
         """Returns the verdict and its cause."""
         marks = self._marks[fault.number]
+        last = None
         while reaching := [test for test in tests if test in marks and test not in self._unusable]:
             affected = [test for test in reaching if marks[test] == self._switch.DIFFERS]
             if not affected:
                 return MISSED, "(no test has such a case)"
-            last = self._run(sorted(affected, key=self._seconds.__getitem__), fault.number)
+            affected.sort(key=self._seconds.__getitem__)
+            if last is not None and last.test in affected:
+                # Its second try comes first, or each test of its file would hang in the same shared fixture.
+                affected.remove(last.test)
+                affected.insert(0, last.test)
+            last = self._run(affected, fault.number)
             if last.outcome is Outcome.PASSED:
                 return MISSED, f"(tests that pass with it: {len(affected)})"
             # Alone, the test may lack what an earlier one has left, or take longer to set up its fixtures.
