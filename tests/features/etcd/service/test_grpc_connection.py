@@ -20,6 +20,7 @@ from hyperframe.frame import (
 
 from aspenfs.features.etcd.core.allowance import ANONYMOUS_CALLS_MAX
 from aspenfs.features.etcd.core.messages import METHODS, pb
+from aspenfs.features.etcd.core.status import EtcdError, StatusCode
 from aspenfs.features.etcd.service import grpc_connection, nghttp2
 from aspenfs.features.etcd.service.clients import EtcdClients
 from aspenfs.features.etcd.service.grpc_connection import GrpcConnection, GrpcConnections
@@ -44,6 +45,8 @@ class EchoingApi:
 
     async def admit(self, method, caller):
         client, token = caller
+        if token == "revoked":
+            raise EtcdError(StatusCode.UNAUTHENTICATED, "invalid auth token")
         if token == "valid":
             client.mark_authenticated()
 
@@ -183,6 +186,14 @@ async def test_a_call_that_is_refused_early_is_closed():
     await settle()
     (status,), (reset,) = peer.frames(HeadersFrame), peer.frames(RstStreamFrame)
     assert (status.fields["grpc-message"], reset.error_code) == ("aspenfs: /%C3%A9%25 is not supported", 0)
+
+
+@run
+async def test_a_revoked_token_is_refused_before_its_request_arrives():
+    peer = Peer(is_checked=True)
+    peer.send(headers(1, header_block(METHODS["Put"].path, {"token": "revoked"})))
+    await settle()
+    assert peer.statuses() == {1: 16}
 
 
 @run

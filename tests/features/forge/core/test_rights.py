@@ -4,9 +4,16 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.forge.core.lfs import locks
+from aspenfs.features.forge.core.name_rights import NameRights
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
+from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.tracker.importer import Importer
+from tests.support.forge.forges import ChunksHere
 from tests.support.forge.teams import ADMIN, ANN, READER, in_team
+from tests.support.secrets.cores import Secrets
+from tests.support.secrets.people import rule
+from tests.support.state_machine.subject import FakeEntropy
+from tests.support.trio_loop import in_trio
 
 
 @in_team
@@ -43,3 +50,29 @@ async def test_a_stranger_does_not_learn_which_patches_exist(team):
     for operation in (team.tracker.merge, team.tracker.revert):
         with pytest.raises(errors.NotPermitted, match="is not a reader"):
             await operation(7, READER)
+
+
+@in_trio
+async def test_not_even_its_admin_renames_a_repository_out_of_a_deny_rule():
+    secrets = await Secrets().init()
+    store, name_rights = secrets.store, NameRights(secrets.core)
+    forge = Forge(store, ChunksHere(store), secrets.clock, FakeEntropy(), str, name_rights=name_rights)
+    store.observe(forge.apply, (b"g/",))
+    await forge.create("closed/a", ADMIN)
+    await secrets("update", "sys/policies/acl/outsiders", {"policy": rule("forge/closed/*", "deny")})
+    with pytest.raises(errors.NotPermitted, match="outsiders has a deny rule"):
+        await forge.rename("closed/a", "open/a", ADMIN)
+    await forge.rename("closed/a", "closed/b", ADMIN)
+    assert forge.names() == ["closed/b"]
+
+
+@in_team
+async def test_a_stranger_uses_up_no_number_and_does_not_learn_which_commits_exist(team):
+    await team.forge.change("r", ADMIN, readers=[])
+    with pytest.raises(errors.NotPermitted, match="is not a reader"):
+        await team.tracker.open_issue(READER, "title")
+    with pytest.raises(errors.NotPermitted, match="is not a reader"):
+        await team.tracker.open_patch(READER, "absent")
+    with pytest.raises(errors.NotPermitted, match="is not a reader"):
+        await team.tracker.report("1" * 40, READER, "build", "success")
+    assert (await team.tracker.open_issue(ANN, "title")).number == 1

@@ -4,8 +4,11 @@ import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.core.tokens import personal_tokens
 from aspenfs.features.forge.core.ports import ROOT_USER
+from aspenfs.features.forge.service.accounts import sessions
+from aspenfs.features.forge.service.management import add_to_role
 from tests.support.forge.accounts import Office
 from tests.support.secrets.people import Place, believing, new_key, rule, suspend_commits  # noqa: F401 – a fixture
 from tests.support.trio_loop import in_trio
@@ -145,3 +148,25 @@ async def test_a_name_and_address_reach_every_principal_of_the_person():
     for token in (at.ann, await at.personal(write=["*"]), (await at.forge_token("ann"))["client_token"]):
         assert (await at.visitor(token)).who.signature == ("é/" + "é" * 62, "ann@example.org")
     assert (await at.visitor(at.bob)).who.signature == ("", "")
+
+
+@in_trio
+async def test_an_admin_gives_a_guest_a_role_only_with_sudo_on_the_repository():
+    at = await Office().start()
+    await at.service.forge.create("ann/a", ROOT_USER, admins=["ann"])
+    await at.service.forge.create("old", ROOT_USER, admins=["ann"])
+    await at.write("sys/policies/acl/own", policy=rule("forge/old", "read", "update"))
+    requester = (await at.visitor(at.ann)).requester(CallerCredentials(at.ann))
+    await add_to_role(requester, "ann/a", "writers", "bob")
+    with pytest.raises(errors.NotPermitted, match="update and sudo on forge/old"):
+        await add_to_role(requester, "old", "writers", "bob")
+
+
+@in_trio
+async def test_only_those_who_may_change_their_tokens_see_their_sessions():
+    at = await Office().start()
+    requester = (await at.visitor(at.ann)).requester(CallerCredentials(at.ann))
+    assert await sessions(requester, {})
+    await at.write("sys/policies/acl/own", policy=rule("forge-account/tokens", "deny"))
+    with pytest.raises(errors.AccessDenied):
+        await sessions(requester, {})

@@ -9,8 +9,9 @@ from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.service import rechecks
 from aspenfs.features.forge.core import pkt_line
 from aspenfs.features.forge.core.refs import update
+from aspenfs.features.forge.web.smart.receive_pack import PushQuarantine
 from tests.features.forge.served import Served
-from tests.support.forge.packs import pack_of
+from tests.support.forge.packs import commit_of, hex_of, pack_of
 from tests.support.forge.teams import MAIN, in_team
 from tests.support.secrets.people import rule
 from tests.support.waiting import until
@@ -106,3 +107,24 @@ async def test_a_begun_transfer_ends_with_its_access(team, tmp_path, monkeypatch
         nursery.cancel_scope.cancel()
     assert "disabled" in answer if address == PUSH else answer == "200 [cut]"
     assert not core.sessions
+
+
+@pytest.mark.parametrize("loss", ["protected", "disabled"])
+@in_team
+async def test_a_refused_push_leaves_no_pack(team, tmp_path, monkeypatch, loss):
+    served = await served_to_ann(team, tmp_path, monkeypatch)
+    objects = commit_of(b"x")
+    line = f"{'0' * 40} {hex_of(objects[0]).decode()} refs/heads/new\0report-status"
+    check_connected = PushQuarantine.check_connected
+
+    async def disable_first(*arguments):
+        await served.secrets("update", *LOSSES["disabled"])
+        await check_connected(*arguments)
+
+    if loss == "protected":
+        await team.protect("refs/heads/new", who=["bob"])
+    else:
+        monkeypatch.setattr(PushQuarantine, "check_connected", disable_first)
+    answer = await served(PUSH, pkt_line.line(line.encode()) + pkt_line.FLUSH + pack_of(*objects))
+    assert "ng refs/heads/new" in answer
+    assert not team.repository.packs
