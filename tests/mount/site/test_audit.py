@@ -84,6 +84,12 @@ def test_each_command_is_one_row_in_words(team, tmp_path):
     assert rows(team, "typo") == ["root: invited typo", "root: removed typo, who had never signed in"]
 
 
+def test_a_role_that_a_policy_gives_is_found_under_the_name_of_its_holder(team):
+    team.call("forge.create", name="vault")
+    (team.mount.mountpoint / "forge/vault/policy.toml").write_text('admins = ["root", "games"]  # new\n')
+    assert printed(team, "games") == ["wrote the policy of the repository vault (admins=[root, games])"]
+
+
 def test_what_the_pages_did_to_a_person_is_found_under_their_name(team):
     admin = team.admin
     address, fields = admin.get("/people").form("invite")

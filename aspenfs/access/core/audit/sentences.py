@@ -147,6 +147,8 @@ def _of_act(record: Record, details: _Details) -> str:
     if act != "snapshot.restore" and details.get("dry_run") is False:
         del details["dry_run"]
     if act.endswith(".policy") and record["path"].startswith("forge/"):  # only its path has the repository
+        if len(details) > 1:  # the fields say the same as the text, without its comments
+            details.pop("policy", None)
         return f"write the policy of the repository {words(record['path'].removeprefix('forge/'))}"
     for conditions, phrase in _ACTS.get(act, ()):
         if all(_holds(condition, details) for condition in conditions):
