@@ -120,6 +120,21 @@ def test_a_draft_lasts_until_it_is_stored(team, ann, browser):
     assert texts(browser) == [text]
 
 
+def test_a_tab_neither_erases_nor_sends_what_another_tab_has_changed(team, ann, browser):
+    _, issue = create(team, ann)
+    browser.open(team.url + issue)
+    assert texts(browser) == []
+    with browser.other_tab(team.url + issue):
+        assert texts(browser) == []
+        browser.type("#reply textarea", "Typed there")
+    assert wait_for(lambda: texts(browser) == ["Typed there"])
+    with browser.other_tab(team.url + issue):
+        assert texts(browser) == ["Typed there"]
+        browser.follow("Comment")
+        assert texts(browser) == []
+    assert wait_for(lambda: texts(browser) == [])
+
+
 def test_the_draft_of_an_edit_overwrites_no_later_edit_unseen(team, ann, browser):
     name, issue = create(team, ann)
     browser.open(team.url + issue)

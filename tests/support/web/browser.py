@@ -107,6 +107,19 @@ class Browser:
 
         assert wait_for(is_shown, DEADLINE_S), self.text()
 
+    @contextmanager
+    def other_tab(self, url: str) -> Iterator[None]:
+        """Works in a new tab, and then closes it."""
+        former = _call(f"{self._session}/window", method="GET")
+        handle = _call(f"{self._session}/window/new", {"type": "tab"})["handle"]
+        _call(f"{self._session}/window", {"handle": handle})
+        try:
+            self.open(url)
+            yield
+        finally:
+            _call(f"{self._session}/window", method="DELETE")
+            _call(f"{self._session}/window", {"handle": former})
+
     def count_tabs(self) -> int:
         return len(_call(f"{self._session}/window/handles", method="GET"))
 

@@ -44,6 +44,16 @@ function dropStoredDrafts() {
   }
 }
 
+function unfold(box) {
+  box.closest(".edit, footer > details")?.setAttribute("open", "");
+  box.closest(".thread")?.setAttribute("open", "");
+}
+
+function fill(box, draft) {
+  box.value = draft.text;
+  if (shownField(box)) shownField(box).value = draft.shown; // so that it overwrites no later edit unseen
+}
+
 function restore(box) {
   const draft = readDraft(keyOf(box));
   box.autocomplete = "off"; // else Back would fill in a text that was sent
@@ -51,14 +61,23 @@ function restore(box) {
     if (box.form.matches("#reply")) save(box); // the daemon may have handed a text back
     return;
   }
-  box.closest(".edit, footer > details")?.setAttribute("open", "");
-  box.closest(".thread")?.setAttribute("open", "");
-  if (box.value === draft.text) {
-    save(box); // a refusal has handed it back, perhaps with a newer text to replace
+  unfold(box);
+  if (box.value === draft.text) save(box); // a refusal has handed it back, perhaps with a newer text to replace
+  else fill(box, draft);
+}
+
+// Another tab has changed, sent or discarded a draft. This tab must not send or save its own older text.
+function followOtherTab(key) {
+  const box = boxesIn(document).find((candidate) => keyOf(candidate) === key);
+  if (!box) return;
+  const draft = readDraft(key);
+  if (draft) {
+    unfold(box);
+    fill(box, draft);
   } else {
-    box.value = draft.text;
-    if (shownField(box)) shownField(box).value = draft.shown; // so that it overwrites no later edit unseen
+    box.value = shownField(box)?.value ?? "";
   }
+  countUnsent();
 }
 
 function countUnsent() {
@@ -226,6 +245,7 @@ addEventListener("input", (event) => {
   if (boxesIn(document).includes(event.target)) save(event.target);
   countUnsent();
 });
+addEventListener("storage", (event) => followOtherTab(event.key));
 addEventListener("submit", (event) => {
   for (const box of boxesIn(document)) {
     if (box.form === event.target && readDraft(keyOf(box))) save(box, true);
