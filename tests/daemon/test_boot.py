@@ -8,7 +8,7 @@ import trio
 import trio.testing
 
 from aspenfs import errors
-from aspenfs.daemon import boot, client
+from aspenfs.daemon import boot, client, node
 from aspenfs.host import systemctl, systemd
 
 LOGINS, REMOTE_FS = "systemd-user-sessions.service", "remote-fs.target"
@@ -106,3 +106,12 @@ def test_a_client_waits_for_its_cluster_only_at_a_boot_and_never_after_a_refusal
         connect_client(monkeypatch, is_booting=False)
     with pytest.raises(errors.AccessDenied):
         connect_client(monkeypatch, is_booting=True, refusal="revoked")
+
+
+def test_a_member_waits_for_a_quorum_only_until_it_learns_of_its_removal():
+    daemon = Mock(store=Mock(barrier=AsyncMock(side_effect=errors.NoQuorum("alone"))))
+    clock = trio.testing.MockClock(autojump_threshold=0)
+    daemon.cluster.is_removal_final = lambda: clock.current_time() > 60
+    progress = Mock(waits_at_boot=lambda: clock.current_time() < 3600)
+    trio.run(node.Node._wait_for_quorum_at_boot, daemon, progress, clock=clock)
+    assert 60 < clock.current_time() < 70
