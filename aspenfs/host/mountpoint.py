@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from aspenfs.host import conditions, linux, systemd
+from aspenfs.host import conditions, fstab, linux, systemd
 from aspenfs.host.mount_table import aspen_mounts, read_mounts
 
 # It has a symbolic link to each mountpoint that `protect` has changed. The package's postrm reads it too.
@@ -45,9 +45,20 @@ def covered_files(path: str, names: Sequence[str]) -> list[conditions.Finding]:
 
 
 def protect(path: str) -> None:
-    """Makes the mountpoint of a systemd unit immutable, as far as its file system allows that.
+    """Makes the mountpoint of a systemd unit immutable, and the directories on which fstab binds its folders.
 
-    One with files is left alone: the daemon warns of those, and they must stay movable.
+    A web server that starts without its bind mount would otherwise save uploads on the host's own disk.
+    """
+    targets = {line.mountpoint for line in fstab.lines() if Path(line.spec).is_relative_to(path)}
+    bare_targets = {*map(os.path.normpath, targets)} - {mount.mountpoint for mount in aspen_mounts()}
+    for directory in (path, *sorted(bare_targets)):
+        _protect_if_empty(directory)
+
+
+def _protect_if_empty(path: str) -> None:
+    """Makes a directory immutable, as far as its file system allows that.
+
+    One with files is left alone, since they must stay movable.
     """
     if first_names(path):
         return

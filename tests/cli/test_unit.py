@@ -12,7 +12,7 @@ from aspenfs.cli import mount
 from aspenfs.cli.install_system import SYSTEM_FILES
 from aspenfs.daemon.process import exit_code
 from aspenfs.daemon.readiness import watchdog_s
-from aspenfs.host import mountpoint, systemd
+from aspenfs.host import fstab, mountpoint, systemd
 from tests.cli.inputs import Place
 
 UNIT = dict(re.findall(r"^(\w+)=(.*)", (SYSTEM_FILES / "aspenfs@.service").read_text(), re.MULTILINE))
@@ -147,3 +147,21 @@ def test_only_an_empty_mountpoint_is_protected_and_that_can_be_undone(tmp_path, 
         assert mountpoint.unprotect_all() == []
     empty.rmdir()
     assert not mountpoint.PROTECTED.exists()
+
+
+@pytest.mark.needs("mounts")
+def test_the_directories_on_which_fstab_binds_its_folders_are_protected_too(tmp_path, monkeypatch):
+    monkeypatch.setattr(mountpoint, "PROTECTED", tmp_path / "protected")
+    monkeypatch.setattr(fstab, "FILE", tmp_path / "fstab")
+    top, bound, other = (tmp_path / name for name in ("aspen", "www", "other"))
+    for path in (top, bound, other):
+        path.mkdir()
+    fstab.FILE.write_text(f"{top}/files/www {bound}/ none bind 0 0\n{top}2/www {other} none bind 0 0\n")
+    try:
+        mountpoint.protect(str(top))
+        (other / "upload").touch()
+        with pytest.raises(PermissionError):
+            (bound / "upload").touch()
+    finally:
+        assert mountpoint.unprotect_all() == []
+    bound.rmdir()
