@@ -7,6 +7,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.host.local_user import GROUP_OBJ, OTHER, USER_OBJ
 from aspenfs.vfs import acl
+from aspenfs.vfs.inodes import ROOT_INODE
 from aspenfs.vfs.tree import Now, SetAttr
 from tests.coherence.mounts import Mount, with_mounts
 from tests.support.coherence.hosts import Hosts
@@ -14,7 +15,15 @@ from tests.support.files.volumes import CALLER
 from tests.support.trees.subject import User
 
 USER = User(7, 7)
+
+
+async def link(fs, inode):
+    files, _, _ = await fs.lookups.lookup(ROOT_INODE, b"files")
+    await fs.namespace.link(inode, files, b"link", USER)
+
+
 REQUESTS = {
+    "link": link,
     "touch": lambda fs, inode: fs.attributes.setattr(inode, SetAttr(atime_ns=Now(1), mtime_ns=Now(1)), USER),
     "truncate": lambda fs, inode: fs.attributes.setattr(inode, SetAttr(size=0), USER, by_path=True),
     "getxattr": lambda fs, inode: fs.attributes.getxattr(inode, b"user.note", USER),
@@ -24,7 +33,9 @@ REQUESTS = {
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-def test_a_request_for_an_open_file_is_denied_after_another_host_has_closed_its_mode(name: str) -> None:
+def test_a_request_for_an_open_file_is_denied_after_another_host_has_closed_its_mode(name, monkeypatch):
+    monkeypatch.setattr("aspenfs.vfs.requests.namespace.protects_hard_links", lambda: True)
+
     async def test(hosts: Hosts, a: Mount, b: Mount) -> None:
         made = await a.make(b"f", b"text")
         await a.fs.attributes.setxattr(made, b"user.note", b"text", CALLER)
@@ -35,7 +46,7 @@ def test_a_request_for_an_open_file_is_denied_after_another_host_has_closed_its_
         await b.caught_up()
         for _ in range(2):  # a kernel that writes to the file keeps the former mode beyond its timeout
             b.coherence.tick()
-        with pytest.raises(errors.AccessDenied):
+        with pytest.raises(errors.NotPermitted if name == "link" else errors.AccessDenied):
             await REQUESTS[name](b.fs, inode)
         assert (await b.fs.attributes.getattr(inode))[1] == before
 

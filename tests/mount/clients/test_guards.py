@@ -533,6 +533,17 @@ def test_a_client_makes_nothing_privileged(world: World, user: int) -> None:
         assert stat.S_IMODE(client.call("getattr", inode).attr.mode) == 0o755, index
 
 
+def test_a_client_keeps_no_link_to_the_privileged_program_of_another_user(
+    world: World, client: BareClient
+) -> None:
+    rw, verdicts = client.find(world.path("files")), []
+    for name, mode in (("plain", 0o777), ("privileged", 0o4777)):
+        world.put("files", f"rw/{name}", True, mode, OTHER, OTHER)
+        file = client.find(world.path("files"), name)
+        verdicts.append(client.verdict("link", file, rw, f"{name}.link".encode()))
+    assert verdicts == ["ok", "NotPermitted"]
+
+
 # --- the users of a client ---
 
 
@@ -579,12 +590,15 @@ def test_an_acl_is_its_owners_and_makes_no_program_privileged(world: World) -> N
 
 def test_only_a_trusted_user_opens_a_program_that_it_cannot_read(world: World) -> None:
     world.put("files", "rw/program", True, 0o711, 0, 0)
+    world.put("files", "rw/private", True, 0o700, 0, 0)
     flags = O_EXEC, 0, O_EXEC | os.O_WRONLY, O_EXEC | os.O_TRUNC
     for trust, expected in [("users", "ok"), ("none", "AccessDenied")]:
         client = trusting(world, trust).act_as(7, 7)
         file = client.find(world.path("files"), "program")
         found = client.verdicts(("open", file, next(_numbers), one, False) for one in flags)
         assert found == [expected, *["AccessDenied"] * 3]
+        private = client.find(world.path("files"), "private")
+        assert client.verdict("open", private, next(_numbers), O_EXEC, False) == "AccessDenied"
 
 
 def test_a_trusted_root_stays_inside_the_export_and_is_nobody_special_in_secrets(world: World) -> None:

@@ -5,7 +5,9 @@ The tests share one scene, and each goes on from the state that the former has l
 
 import json
 import os
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -93,6 +95,10 @@ def test_readers_are_those_of_now_and_clone_at_once(scene: Scene) -> None:
     aspen("forge", "set", "renamed", "--reader", str(BOB))
     assert [reads(uid, path) for uid in (BOB, ADA) for path in paths] == [True, True, False, False]
     assert run(scene.work, "ls", str(old / "team/demo/issues"), uid=ADA).returncode
+    assert b"branches" not in run(scene.work, "ls", "-f", str(old / "team/demo"), uid=ADA).stdout.split()
+    with (old / paths[0]).open() as held:  # a descriptor leads to the file without a walk
+        reopen = partial(subprocess.run, ["cat", "/dev/stdin"], stdin=held, capture_output=True)
+        assert [reopen(user=uid).stdout for uid in (BOB, ADA)] == [b"first\n", b""]
     aspen("forge", "set", "renamed", "--reader", "*")
     with ThreadPoolExecutor() as threads:
         addresses = f"{old}/team/demo.git", f"file://{old}/team/demo.git"
