@@ -125,6 +125,18 @@ def test_a_slip_fails_its_command_and_the_way_that_the_log_names_stores_it(
     assert file.read_text() == f"{BROKEN}\n"
 
 
+@pytest.mark.parametrize("program", ["mv", "install"])
+def test_a_slip_fails_a_program_that_first_removes_the_secret(file, tmp_path, program):
+    edit = tmp_path / "edit"
+    edit.write_text(BROKEN)
+    assert shell(file, f"{program} {edit} db").returncode
+    assert not file.exists()
+    edit.write_text(edit.read_text().replace(",}", "}"))
+    assert not shell(file, f"{program} {edit} db").returncode
+    assert password(file) == "hush"
+    assert not shell(file, 'rm db; echo "$BROKEN" > db').returncode
+
+
 def test_a_refusal_confirms_no_field_to_a_writer_who_may_not_read(aspen, file):
     path = f"secret/{file.parent.name}/db"
     policy = f'path "secret/data/{file.parent.name}/db" {{ capabilities = ["update"] }}'
