@@ -121,6 +121,16 @@ def test_such_a_key_is_stored_once_its_folder_exists(sh, top):
     assert sh(f"cd $M; {mkdir} && aspen kv put {top}/ssh 2 && aspen kv ls {top}/") == f"{top}/ssh\n"
 
 
+def test_a_job_that_clears_its_folder_can_fill_it_again_unless_that_is_named_like_secrets():
+    with Cluster(1, network=Loopback(1)) as cluster:  # its history would change the other tests' results
+        node = cluster.start()[1]
+        for top in ("keys", "secrets"):
+            node.call("kv.txn", compares=[], then=[{"op": "put", "key": f"{top}/a".encode(), "value": b"1"}])
+            node.aspen("kv", "delete", "--prefix", f"{top}/")
+        node.aspen("kv", "put", "keys/a", "2")
+        assert "not encrypted" in node.refused("kv", "put", "secrets/a", "2")
+
+
 def test_a_hidden_engine_is_not_revealed_and_no_change_of_it_goes_elsewhere(sh):
     as_ann = "ASPEN_ADDRESS=$URL aspen secrets"
 

@@ -12,6 +12,8 @@ from aspenfs import errors
 from aspenfs.control.command import Call
 from aspenfs.features.kv.service.rpc import param
 from aspenfs.features.kv.tree.key_space import KeySpace
+from aspenfs.state_machine.keys import KEYS
+from aspenfs.state_machine.types import prefix_end
 from aspenfs.vfs.spellings import mistaken_for
 
 
@@ -22,7 +24,11 @@ def check_name(space: KeySpace, key: bytes) -> None:
     if meant is None:
         return
     top = name[: name.index("/", 1)]
-    if space.is_stored(os.fsencode(f"{top}/")):
+    folder = os.fsencode(f"{top}/")
+    if space.is_stored(folder):
+        return
+    # A job may delete all keys of its folder, and write them again. Below secret/ they were probably a slip.
+    if meant.tree == "kv" and space.store.first_with_history(KEYS + folder, prefix_end(KEYS + folder)):
         return
     mkdir = f"mkdir -p kv/%empty{top}" if top.startswith("/") else f"mkdir kv/{top}"
     if meant.tree == "secrets":
