@@ -30,7 +30,7 @@ def test_figures_and_hooks_are_left_out() -> None:
     store = Mock(get=damaged, range=damaged)
     assert consistency_check.figures(store) == event_stream.figures(Mock(store=store)) == {}
     assert document._state_metrics(Mock(inode_count=damaged)) == {}
-    assert not HookFiles(Mock(names=damaged), int, 0, 0).names()
+    assert not HookFiles(Mock(names=damaged), int, Mock(), 0, 0).names()
 
 
 @pytest.mark.parametrize(

@@ -255,6 +255,14 @@ def test_a_hook_whose_file_is_replaced_misses_no_event(host: Host, tmp_path: Pat
     assert not host.sh(f"install -m 600 {tmp_path}/h.toml cluster/hooks")
 
 
+def test_the_file_of_a_working_hook_can_be_replaced_right_after_an_event(host: Host, tmp_path: Path) -> None:
+    host.declare(f'prefix = "kv/deployed"\nexec.shell = "sleep 1; echo ran >> {tmp_path}/log"')
+    host.sh(f"cp cluster/hooks/h.toml {tmp_path}")
+    host.write(b"deployed")
+    assert not host.sh(f"install -m 600 {tmp_path}/h.toml cluster/hooks")
+    assert (tmp_path / "log").read_text() == "ran\n"
+
+
 def test_a_hook_follows_its_repository_also_if_another_takes_the_name(host: Host, tmp_path: Path) -> None:
     host.ask("topic.create", topic="pushes")
     text = 'events = ["forge.ref_update"]\nprefix = "forge/app/"\ntopic.name = "pushes"'

@@ -9,7 +9,7 @@ import hashlib
 import itertools
 import os
 import stat
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
@@ -32,6 +32,8 @@ from aspenfs.vfs.values.files import DraftFile
 DRAFTS_MAX: Final = 2 * rows.HOOKS_MAX  # then the oldest one is dropped
 _BYTES_MAX: Final = 4 * FILE_BYTES_MAX  # editors' swap files are larger than a hook
 _REPLACEMENT_NS: Final = 60 * 10**9  # a hook's file that returns within this time has only been replaced
+_IDLE_CHECK_S: Final = 0.25
+_IDLE_CHECKS: Final = 40  # so the removal of a busy hook's file is refused after ten seconds
 _SUFFIX: Final = b".toml"
 _NO_REPLACE: Final = 1  # RENAME_NOREPLACE of renameat2(2)
 
@@ -69,6 +71,7 @@ class HookFiles:
         self,
         registry: HookRegistry,
         time_ns: Callable[[], int],
+        sleep: Callable[[float], Awaitable[None]],
         uid: int,
         gid: int,
         mount: Mount | None = None,
@@ -78,6 +81,7 @@ class HookFiles:
         self._registry = registry
         self._store = registry.store
         self._time_ns = time_ns
+        self._sleep = sleep
         self._owner = (uid, gid)
         self._mount = mount or Mount()
         self._subjects = subjects
@@ -232,11 +236,22 @@ class HookFiles:
         if self._drafts.pop(name, None) is None:
             hook = _hook_of(name)
             with self._noting_errors(name), self._audited("hook.remove", hook, _ids(caller)):
-                start = await self._registry.remove_if_idle(hook)
+                start = await self._remove_when_idle(hook)
             self._drafts.pop(_note_of(name), None)
             self._forget_old_removals()
             self._removed[hook] = self._time_ns(), start
         self.forgotten(self._inos.get(name, 0))
+
+    async def _remove_when_idle(self, hook: str) -> HookStart:
+        """Gives a working hook some seconds for its waiting events, as a deploy's own writes cause them."""
+        for _ in range(_IDLE_CHECKS):
+            with suppress(errors.Busy):
+                return await self._registry.remove_if_idle(hook)
+            progress = self._registry.progress(hook)
+            if progress.paused or progress.failing or progress.dead:
+                break
+            await self._sleep(_IDLE_CHECK_S)
+        return await self._registry.remove_if_idle(hook)
 
     def _forget_old_removals(self) -> None:
         oldest_ns = self._time_ns() - _REPLACEMENT_NS

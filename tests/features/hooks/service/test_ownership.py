@@ -317,7 +317,7 @@ async def test_the_number_of_hooks_is_bounded_but_each_can_be_replaced(scene: Sc
 
 @staged
 async def test_files_refuse_other_users_and_drafts_never_displace_a_hook(scene: Scene) -> None:
-    files = HookFiles(scene.registry, lambda: 0, 1000, 1000)
+    files = HookFiles(scene.registry, lambda: 0, trio.sleep, 1000, 1000)
     owner: Any = SimpleNamespace(uid=1000, gid=0, pid=1)
     other: Any = SimpleNamespace(uid=1001, gid=0, pid=1)
     with pytest.raises(errors.AccessDenied):
@@ -338,7 +338,7 @@ async def test_files_refuse_other_users_and_drafts_never_displace_a_hook(scene: 
 
 @staged
 async def test_no_text_is_declared_after_a_refused_write(scene: Scene) -> None:
-    files = HookFiles(scene.registry, lambda: 0, 0, 0)
+    files = HookFiles(scene.registry, lambda: 0, trio.sleep, 0, 0)
     root: Any = SimpleNamespace(uid=0, gid=0, pid=1)
     for name in (b"h.toml", b"draft"):
         _, file = files.create(name, os.O_WRONLY | os.O_TRUNC, root)
