@@ -82,6 +82,17 @@ def test_an_issue_shows_its_patch_and_coloured_labels_and_a_branch_links_to_its_
     assert (branches.text().count("New patch"), branches.link("New patch")[-6:]) == (1, "=other")
 
 
+def test_the_link_of_a_thread_is_not_covered_by_its_comment(team, ann, browser):
+    name, _ = create(team, ann)
+    patch = propose(team, name)
+    team.call("forge.set", name=name, admins=["root", "ann"])  # who may edit the comment
+    team.call("tracker.open_thread", name=name, number=2, position="a.py:3", text="Why?")
+    browser.open(team.url + patch)
+    link, edit = (f"document.querySelector('.thread {part}')" for part in (".aside", ".edit summary"))
+    assert browser.evaluate(f"{link}.getBoundingClientRect().right < {edit}.getBoundingClientRect().left")
+    browser.follow("In the diff")
+
+
 def test_a_preview_needs_no_script_and_stores_nothing(team, ann):
     _, issue = create(team, ann)
     address, fields = ann.get(issue).form("comment")
