@@ -146,6 +146,22 @@ def test_a_tab_neither_erases_nor_sends_what_another_tab_has_changed(team, ann, 
     assert wait_for(lambda: texts(browser) == [])
 
 
+def test_two_tabs_write_two_issues(team, ann, browser):
+    name, _ = create(team, ann)
+    address = f"{team.url}/forge/{name}/-/issues/new"
+    browser.open(address)
+    assert texts(browser) == []
+    browser.evaluate("addEventListener('storage', (event) => window.isFiled = !event.newValue)")
+    browser.type("textarea", "First")
+    with browser.other_tab(address):
+        assert texts(browser) == ["First"]
+        browser.type("textarea", " or second")
+        browser.type("[name=title]", "Second")
+        browser.follow("Open issue")
+    until(browser, "window.isFiled")
+    assert texts(browser) == ["First"]
+
+
 def test_the_draft_of_an_edit_overwrites_no_later_edit_unseen(team, ann, browser):
     name, issue = create(team, ann)
     browser.open(team.url + issue)

@@ -66,10 +66,13 @@ function restore(box) {
   else fill(box, draft);
 }
 
-// Another tab has changed, sent or discarded a draft. This tab must not send or save its own older text.
+const typedInThisTab = new WeakSet(); // the boxes
+
+// Another tab has changed, sent or discarded a draft. This tab must not send or save an older copy of it.
+// What was typed in this tab stays: it may be a second new issue.
 function followOtherTab(key) {
   const box = boxesIn(document).find((candidate) => keyOf(candidate) === key);
-  if (!box) return;
+  if (!box || typedInThisTab.has(box)) return;
   const draft = readDraft(key);
   if (draft) {
     unfold(box);
@@ -242,6 +245,7 @@ for (const precaution of all("base, .without-drafts")) precaution.remove();
 history.replaceState(null, "", location.href);
 
 addEventListener("input", (event) => {
+  typedInThisTab.add(event.target);
   if (boxesIn(document).includes(event.target)) save(event.target);
   countUnsent();
 });
