@@ -129,8 +129,9 @@ def test_a_slip_fails_its_command_and_the_way_that_the_log_names_stores_it(
 def test_a_slip_fails_a_program_that_first_removes_the_secret(file, tmp_path, program):
     edit = tmp_path / "edit"
     edit.write_text(BROKEN)
-    assert shell(file, f"{program} {edit} db").returncode
-    assert not file.exists()
+    for _ in range(2):
+        assert shell(file, f"{program} {edit} db").returncode
+        assert not file.exists()
     edit.write_text(edit.read_text().replace(",}", "}"))
     assert not shell(file, f"{program} {edit} db").returncode
     assert password(file) == "hush"

@@ -35,8 +35,9 @@ class LostFields:
     def __init__(self, mount: str, versions: VersionStore) -> None:
         self._mount = mount
         self._versions = versions
-        # By uid: the process that has removed a secret last, and that secret.
-        self._last_removals: dict[int | None, tuple[int, str]] = {}
+        # By uid: the process that has removed a secret last, and that secret. After a refusal the process
+        # is None, which stands for any: the same command may be repeated.
+        self._last_removals: dict[int | None, tuple[int | None, str]] = {}
 
     def note_removal(self, secret: str, caller: CallerIdentity) -> None:
         """Remembers an unlink, since install(1) and mv(1) from another disk replace a file that way."""
@@ -66,9 +67,11 @@ class LostFields:
         self, secret: str, content: bytes, caller: CallerIdentity, may_read: Callable[[], bool]
     ) -> None:
         """Raises InvalidArgument if the text of an open file is such a slip, whatever may follow it."""
-        has_removed_it = self._last_removals.get(caller.uid) == (caller.pid, secret)
+        has_removed_it = self._last_removals.get(caller.uid) in ((caller.pid, secret), (None, secret))
         is_suspect = await self._threatens_fields(secret, content, may_read, is_being_replaced=has_removed_it)
         if is_suspect and not json_text.can_be_completed(content):
+            if has_removed_it:
+                self._last_removals[caller.uid] = None, secret
             self._log_refusal("a write to", secret, caller.uid)
             raise errors.InvalidArgument(f"{_REFUSAL}: correct the text, or remove the secret first")
 
