@@ -6,6 +6,7 @@ history, and `tests/support/machine.py` then leaves out the tests that need it.
 
 import compileall
 import fcntl
+import os
 import shutil
 import subprocess
 import sys
@@ -63,6 +64,13 @@ def built(release: str) -> Path:
     return target
 
 
+def _libfuse_variables() -> dict[str, str]:
+    """Selects the libfuse of `tools/up --conda`, if pyfuse3 uses that. A daemon with two of them aborts."""
+    if not (ROOT / ".conda/complete").exists():
+        return {}
+    return {"PKG_CONFIG_PATH": f"{ROOT}/.conda/lib/pkgconfig", "LD_RUN_PATH": f"{ROOT}/.conda/lib"}
+
+
 def _build(commit: str, target: Path) -> None:
     """Builds a commit's wheel and unpacks it. `target` appears only when it is complete."""
     unfinished = target.with_name(f"{target.name}.part")
@@ -70,7 +78,8 @@ def _build(commit: str, target: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="aspen-build-") as source:
         archive = subprocess.check_output([*_GIT, "archive", commit, ":!tests"], cwd=source)
         subprocess.run(["tar", "-x", "--no-same-owner"], input=archive, cwd=source, check=True)
-        subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "wheel"], cwd=source, check=True)
+        build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel"]
+        subprocess.run(build, cwd=source, env=os.environ | _libfuse_variables(), check=True)
         (wheel,) = Path(source).glob("dist/*.whl")
         shutil.unpack_archive(wheel, unfinished, "zip")
     # The installed script `aspen` is that of the code under test, and imports this module.
