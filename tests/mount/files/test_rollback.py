@@ -648,8 +648,10 @@ def test_a_quota_refuses_only_what_does_not_fit(anywhere: Folder, trash: str) ->
     anywhere.sh(ANN, f'mkdir d; sqlite3 db "{table}"; for f in d/gone grown cut; do seq 50000 > $f; done')
     good = anywhere.now()
     before = anywhere.state()
-    anywhere.sh(ANN, "sqlite3 db \"update t set x='wrong'\"; rm -r d; : > cut; seq 90000 > grown")
-    anywhere.sh(ANN, "seq 50000 > newer")
+    anywhere.sh(ANN, "sqlite3 db \"update t set x='wrong'\"; rm -r d; : > cut; seq 120000 > grown")
+    # Even without this file, the former `grown` does not fit beside the present one. Otherwise a rename could
+    # replace that, and its reader would keep its room.
+    anywhere.sh(ANN, "seq 20000 > newer")
     anywhere.member.aspen("quota", "set", str(anywhere.truth), "--bytes", "1200K", "--inodes", "7")
     wrong = anywhere.state()
     with open(anywhere.truth / "grown"):  # a reader
