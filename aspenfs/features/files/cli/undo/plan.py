@@ -198,16 +198,8 @@ class Plan:
 
     def _settle_links(self) -> None:
         """Chooses the live inode that stays for each old one, if any can, and has the others replaced."""
-        groups = defaultdict[int, list[Pair]](list)  # by the old inode
-        for pair in self.pairs:
-            if pair.live is not None and not is_directory(pair.live):
-                self._other_names.setdefault(pair.live.st_ino, pair.live.st_nlink)
-                if pair.old is not None and not is_directory(pair.old) and not pair.error:
-                    groups[pair.old.st_ino].append(pair)
-                elif self._deletes or pair.is_leftover:
-                    self._other_names[pair.live.st_ino] -= 1
         taken = set[int]()  # the live inodes that stay
-        for old_ino, pairs in groups.items():
+        for old_ino, pairs in self._group_by_old_inode().items():
             names = Counter(pair.live.st_ino for pair in pairs if pair.live)
             shared = {ino for ino, count in names.items() if self._other_names[ino] > count}
             copy = self._staying(pairs, taken, shared)
@@ -223,6 +215,19 @@ class Plan:
                 elif pair.path != copy.path and pair.difference is not Difference.NONE:
                     pair.difference = Difference.NONE
                     self._mended_with[copy.path].append(pair.path)
+
+    def _group_by_old_inode(self) -> dict[int, list[Pair]]:
+        """Returns the pairs that are no directory on either side, and counts `_other_names`."""
+        groups = defaultdict[int, list[Pair]](list)
+        for pair in self.pairs:
+            if pair.live is None or is_directory(pair.live):
+                continue
+            self._other_names.setdefault(pair.live.st_ino, pair.live.st_nlink)
+            if pair.old is not None and not is_directory(pair.old) and not pair.error:
+                groups[pair.old.st_ino].append(pair)
+            elif self._deletes or pair.is_leftover:
+                self._other_names[pair.live.st_ino] -= 1
+        return groups
 
     def _staying(self, pairs: list[Pair], taken: set[int], shared: set[int]) -> Copy | None:
         """Returns the name of an old inode whose live inode is right, or can be mended in place.
