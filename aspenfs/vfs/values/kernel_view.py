@@ -38,7 +38,6 @@ from aspenfs.vfs.values.shared import SMALL_BYTES, UNKNOWN_SIZE, OpenValue, Shar
 CLAIM_NS: Final = 10**9
 WAIT_NS_MAX: Final = 2 * CLAIM_NS  # one call waits no longer for all claims together
 _WAIT_NS_MIN: Final = 10**7  # the clock may stand still
-_WALK_NS: Final = 10**8  # the GETATTR of a stat(2) is expected this soon after its LOOKUP
 _LOOKUPS_MAX: Final = 64  # the LOOKUPs of this many threads are remembered for one inode
 _UNKNOWN_ACCESS: Final = 0, 0, 0  # this equals no file's, since a mode has a type
 
@@ -63,8 +62,7 @@ class KernelView[H: OpenValue]:
         self._since_ns = now_ns
         self.handles: list[H] = []
         self.queue: list[object] = []  # each call that has or awaits its `turn` has a token here
-        # Maps a thread to the time of its LOOKUP, until `end_walk`, or until _LOOKUPS_MAX evicts it.
-        self._lookup_times: dict[int, int] = {}
+        self._walkers: list[int] = []  # has a thread from its LOOKUP until `end_walk`, oldest first
 
     # --- claims ---
 
@@ -173,14 +171,19 @@ class KernelView[H: OpenValue]:
     # --- the kernel's size and pages ---
 
     def note_lookup(self, thread: int) -> None:
-        self._lookup_times[thread] = self._host.clock.monotonic_ns()
-        if len(self._lookup_times) > _LOOKUPS_MAX:
-            del self._lookup_times[next(iter(self._lookup_times))]
+        if thread not in self._walkers:
+            self._walkers.append(thread)
+            del self._walkers[:-_LOOKUPS_MAX]
 
     def end_walk(self, thread: int) -> bool:
-        """Returns whether a thread's request directly follows its LOOKUP, and so is probably for a path."""
-        began_ns = self._lookup_times.pop(thread, None)
-        return began_ns is not None and self._host.clock.monotonic_ns() - began_ns < _WALK_NS
+        """Returns whether a thread's request directly follows its LOOKUP, and so is probably for a path.
+
+        The time between them does not count, since a busy host can part the requests of one call for long.
+        """
+        follows_lookup = thread in self._walkers
+        if follows_lookup:
+            self._walkers.remove(thread)
+        return follows_lookup
 
     def has_differing_sizes(self, stored_size: int) -> bool:
         """Whether the stored size may be wrong for some open file."""

@@ -552,6 +552,17 @@ def test_a_truncation_yields_to_a_later_value_that_has_grown_since(site):
     assert site.history(path) == [OLD, A, AB]
 
 
+@pytest.mark.skipif(IS_HIDDEN, reason="the daemon cannot tell whose LOOKUP it was")
+@on("member secret")
+def test_a_replaced_secret_has_its_new_size_however_long_after_the_lookup(site):
+    path, source = site.fresh(None), site.fresh()
+    with opened(path, REPLACE):
+        source.rename(path)
+        with opened(path, os.O_PATH) as looked_up:
+            pause(0.2)  # a busy host parts the LOOKUP and the GETATTR of one stat(2) in the same way
+            assert os.fstat(looked_up).st_size == len(OLD)
+
+
 # --- generated sequences ---
 
 
