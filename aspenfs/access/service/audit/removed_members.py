@@ -10,7 +10,7 @@ form different chains. A replica that this member has is never replaced.
 import logging
 import os
 import shutil
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -74,10 +74,10 @@ class RemovedMembersReplicas:
         except OSError as error:
             raise _unreadable(error) from None
 
-    async def fetch_missing(self, holders: Iterable[int], members: Collection[int]) -> bool:
+    async def fetch_missing(self, holders: Collection[int], members: Collection[int]) -> bool:
         """Fetches the replicas that `holders` have of other nodes than `members`, unless this member has one.
 
-        Returns whether none is missing now.
+        Returns whether all holders have answered, and no replica is missing now.
         """
         async with self._fetching:
             known = [*members, *await run_sync(replicas, self._top)]
@@ -91,7 +91,7 @@ class RemovedMembersReplicas:
                 if offer.node in missing and await self._fetch(offer):
                     missing.remove(offer.node)
                     self._on_fetched()
-            return not missing
+            return not missing and len(answers) == len(holders)
 
     async def _fetch(self, offer: _Offer) -> bool:
         """Returns whether the replica is in place. The next round repeats a fetch that has failed."""

@@ -256,7 +256,7 @@ def test_a_new_voter_takes_the_largest_copy_of_a_removed_member(members, tmp_pat
     assert reads(add_voter(source.members, 4, tmp_path).copy()) == 10
 
 
-@pytest.mark.parametrize("cause", ["space", "network"])
+@pytest.mark.parametrize("cause", ["space", "audit.read_replica", "audit.other_replicas"])
 def test_a_removal_warns_while_the_member_alone_has_an_older_trail(members, tmp_path, disk, cause):
     leaving, source, _ = members
     cluster = leaving.members
@@ -268,7 +268,7 @@ def test_a_removal_warns_while_the_member_alone_has_an_older_trail(members, tmp_
         disk.room = replica_space.FREE_BYTES_MIN + 2 * MIB
         (replica / "0000000000000001.1.diverged").write_bytes(bytes(3 * MIB))
     else:
-        del leaving.handlers["audit.read_replica"]
+        del leaving.handlers[cause]
     assert "keep audit/" in trio.run(new.copies.before_removal, 1)[0]
     assert not replica_of(new.top, 2).exists()
     disk.room = 100 * GIB
