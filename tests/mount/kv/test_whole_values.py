@@ -29,7 +29,7 @@ from tests.support.mount.calls import error
 from tests.support.mount.clients import ClientHost, add_client, open_secrets
 from tests.support.mount.fleets import Fleet, exporting_cluster
 from tests.support.mount.forking.confinement import CALLERS, IS_HIDDEN
-from tests.support.mount.mounting import Mount
+from tests.support.mount.mounting import IS_UML, Mount
 from tests.support.mount.savers import sequences
 from tests.support.mount.savers.model import Call
 from tests.support.mount.watching import LIBC
@@ -470,6 +470,7 @@ def test_a_writer_that_waits_for_another_file_stores_no_part(site, read):
     assert site.history(path) == [OLD, AB]
 
 
+@pytest.mark.skipif(IS_UML or bool(CALLERS), reason="the daemon cannot read in /proc what a caller waits for")
 @on("alone")
 def test_a_writer_whose_requests_wait_in_the_kernel_stores_no_part(site):
     path, source = site.fresh(), site.fresh(A)
