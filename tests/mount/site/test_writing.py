@@ -135,12 +135,13 @@ def test_a_tab_neither_erases_nor_sends_what_another_tab_has_changed(team, ann, 
     _, issue = create(team, ann)
     browser.open(team.url + issue)
     assert texts(browser) == []
+    browser.type("#reply textarea", "Here")
     with browser.other_tab(team.url + issue):
-        assert texts(browser) == []
-        browser.type("#reply textarea", "Typed there")
-    assert wait_for(lambda: texts(browser) == ["Typed there"])
+        assert texts(browser) == ["Here"]
+        browser.type("#reply textarea", " and there")
+    assert wait_for(lambda: texts(browser) == ["Here and there"])
     with browser.other_tab(team.url + issue):
-        assert texts(browser) == ["Typed there"]
+        assert texts(browser) == ["Here and there"]
         browser.follow("Comment")
         assert texts(browser) == []
     assert wait_for(lambda: texts(browser) == [])
@@ -159,6 +160,7 @@ def test_two_tabs_write_two_issues(team, ann, browser):
         browser.type("[name=title]", "Second")
         browser.follow("Open issue")
     until(browser, "window.isFiled")
+    browser.reload()
     assert texts(browser) == ["First"]
 
 

@@ -67,14 +67,16 @@ function restore(box) {
 }
 
 const typedInThisTab = new WeakSet(); // the boxes
+const isForNewItem = (box) => box.form.elements.title && !box.closest(".edit");
 
 // Another tab has changed, sent or discarded a draft. This tab must not send or save an older copy of it.
-// What was typed in this tab stays: it may be a second new issue.
 function followOtherTab(key) {
   const box = boxesIn(document).find((candidate) => keyOf(candidate) === key);
-  if (!box || typedInThisTab.has(box)) return;
+  if (!box) return;
   const draft = readDraft(key);
-  if (draft) {
+  if (isForNewItem(box) && typedInThisTab.has(box)) {
+    if (!draft) save(box); // the tabs write two new issues or patches, and the other one has been filed
+  } else if (draft) {
     unfold(box);
     fill(box, draft);
   } else {
