@@ -4,9 +4,9 @@ read(2) needs neither, but sendfile(2) and mappings do, and all open files of an
 file has a *claim* on them for a moment, and a file with another value waits until that has ended.
 
 fstat(2) sends no handle. So GETATTR gives each process the size of its own draft or unfinished read, and the
-largest if it has several. While sizes differ, the name is not cached: a GETATTR that follows its thread's
-LOOKUP is for a path. That is a guess, so its reply is never smaller than a read that the process has under
-way.
+largest if it has several. While sizes differ, the name is not cached: a GETATTR that follows a LOOKUP in
+the same system call is for a path. Where /proc does not show the call, that is a guess, so the reply is never
+smaller than a read that the process has under way.
 
 - A reader claims them until its last byte or its close, for a second at most. So does a writer, from its
   truncation to its next request, from its first byte until the draft is stored, and during a write in place.
@@ -24,7 +24,7 @@ way.
   that need one.
 """
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
@@ -62,7 +62,8 @@ class KernelView[H: OpenValue]:
         self._since_ns = now_ns
         self.handles: list[H] = []
         self.queue: list[object] = []  # each call that has or awaits its `turn` has a token here
-        self._walkers: list[int] = []  # has a thread from its LOOKUP until `end_walk`, oldest first
+        # Maps a thread to the system call of its LOOKUP, until `end_walk`, or until _LOOKUPS_MAX evicts it.
+        self._lookup_calls: dict[int, Hashable | None] = {}
 
     # --- claims ---
 
@@ -171,19 +172,23 @@ class KernelView[H: OpenValue]:
     # --- the kernel's size and pages ---
 
     def note_lookup(self, thread: int) -> None:
-        if thread not in self._walkers:
-            self._walkers.append(thread)
-            del self._walkers[:-_LOOKUPS_MAX]
+        self._lookup_calls[thread] = self._host.callers.current_call(thread)
+        if len(self._lookup_calls) > _LOOKUPS_MAX:
+            del self._lookup_calls[next(iter(self._lookup_calls))]
 
-    def end_walk(self, thread: int) -> bool:
-        """Returns whether a thread's request directly follows its LOOKUP, and so is probably for a path.
+    def follows_lookup(self, thread: int) -> bool:
+        """Whether a thread's request belongs to the system call of its last LOOKUP, and so is for a path.
 
-        The time between them does not count, since a busy host can part the requests of one call for long.
+        Some calls end with their LOOKUP, such as readlink(2). The time between the requests tells nothing,
+        since a busy host can part those of one call for long.
         """
-        follows_lookup = thread in self._walkers
-        if follows_lookup:
-            self._walkers.remove(thread)
-        return follows_lookup
+        if thread not in self._lookup_calls:
+            return False
+        call = self._lookup_calls[thread]
+        return call is None or call == self._host.callers.current_call(thread)
+
+    def end_walk(self, thread: int) -> None:
+        self._lookup_calls.pop(thread, None)
 
     def has_differing_sizes(self, stored_size: int) -> bool:
         """Whether the stored size may be wrong for some open file."""

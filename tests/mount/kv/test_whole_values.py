@@ -564,6 +564,16 @@ def test_a_replaced_secret_has_its_new_size_however_long_after_the_lookup(site):
             assert os.fstat(looked_up).st_size == len(OLD)
 
 
+@pytest.mark.skipif(IS_UML or bool(CALLERS), reason="the daemon cannot read a caller's system call in /proc")
+@on("member", "client secret")
+def test_an_open_value_keeps_its_size_after_a_call_that_only_looks_its_name_up(site):
+    path = site.fresh(AB)
+    with opened(path) as reader:
+        sh("echo a > $f", path)  # it waits until the reader's claim has ended
+        assert error(os.readlink, path) == "EINVAL"  # as in realpath(3)
+        assert os.read(reader, os.fstat(reader).st_size) == AB
+
+
 # --- generated sequences ---
 
 

@@ -267,6 +267,10 @@ class ModelCallers(callers.Callers):
         found = self._find(thread)
         return None if found is None or found.visibility != VISIBLE else found.call[0] == "rename"
 
+    def current_call(self, thread: int) -> str | None:
+        found = self._find(thread)
+        return None if found is None or found.visibility != VISIBLE else found.call[0]
+
     def wanted_access(self, thread: int) -> int | None:
         if (found := self._find(thread)) is None or found.visibility != VISIBLE:
             return None
