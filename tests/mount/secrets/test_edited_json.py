@@ -132,10 +132,11 @@ def test_a_slip_fails_a_program_that_first_removes_the_secret(file, tmp_path, pr
     for _ in range(2):
         assert shell(file, f"{program} {edit} db").returncode
         assert not file.exists()
+        assert not shell(file, "echo x > other; rm other").returncode
     edit.write_text(edit.read_text().replace(",}", "}"))
     assert not shell(file, f"{program} {edit} db").returncode
     assert password(file) == "hush"
-    assert not shell(file, 'rm db; echo "$BROKEN" > db').returncode
+    assert not shell(file, 'echo > db; echo "$BROKEN" > db').returncode  # as the manual advises
 
 
 def test_a_refusal_confirms_no_field_to_a_writer_who_may_not_read(aspen, file):
@@ -155,7 +156,7 @@ def test_a_refusal_confirms_no_field_to_a_writer_who_may_not_read(aspen, file):
         ': > db; sync db; echo "$UNFINISHED" >> db',
         'mv db db~; echo "$UNFINISHED" > db; rm db~',  # as Vim saves
         'exec 3> draft; mv draft db; echo "$UNFINISHED" >&3',
-        'rm db; echo "$BROKEN" > db',  # as mv(1) does from another file system
+        'rm db; echo "$UNFINISHED" > db',  # as mv(1) does from another file system
         'echo "$BROKEN" > draft; rm db; mv draft db',
     ],
 )

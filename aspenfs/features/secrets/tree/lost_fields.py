@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.access.core.request import CallerIdentity
 from aspenfs.features.secrets.core.kv import json_text
 from aspenfs.features.secrets.core.kv.rows import FIELDS, SecretValue, value_row
 from aspenfs.features.secrets.core.kv.versions import VersionStore
@@ -35,14 +34,6 @@ class LostFields:
     def __init__(self, mount: str, versions: VersionStore) -> None:
         self._mount = mount
         self._versions = versions
-        # By uid: the process that has removed a secret last, and that secret. After a refusal the process
-        # is None, which stands for any: the same command may be repeated.
-        self._last_removals: dict[int | None, tuple[int | None, str]] = {}
-
-    def note_removal(self, secret: str, caller: CallerIdentity) -> None:
-        """Remembers an unlink, since install(1) and mv(1) from another disk replace a file that way."""
-        if caller.pid:  # callers in another PID namespace cannot be told apart
-            self._last_removals[caller.uid] = caller.pid, secret
 
     async def version_replaced_by(self, secret: str, value: SecretValue) -> int:
         """Returns the number of the version whose fields `value` would replace with a look-alike, or 0."""
@@ -58,33 +49,27 @@ class LostFields:
 
         The errno is not EINVAL, for which mv(1) says that a directory cannot be moved into itself.
         """
-        is_suspect = await self._threatens_fields(target, content, may_read, is_being_replaced=False)
+        if not _may_be_slip(content) or not await self._versions.is_in_use(target):
+            return
+        is_suspect = await self._threatens_fields(target, content, may_read)
         if is_suspect and not json_text.is_json_or_lines(content):
             self._log_refusal("a rename over", target, uid)
             raise errors.NotPermitted(f"{_REFUSAL}: correct the text, or remove the secret first")
 
     async def check_start(
-        self, secret: str, content: bytes, caller: CallerIdentity, may_read: Callable[[], bool]
+        self, secret: str, content: bytes, uid: int | None, may_read: Callable[[], bool]
     ) -> None:
-        """Raises InvalidArgument if the text of an open file is such a slip, whatever may follow it."""
-        has_removed_it = self._last_removals.get(caller.uid) in ((caller.pid, secret), (None, secret))
-        is_suspect = await self._threatens_fields(secret, content, may_read, is_being_replaced=has_removed_it)
-        if is_suspect and not json_text.can_be_completed(content):
-            if has_removed_it:
-                self._last_removals[caller.uid] = None, secret
-            self._log_refusal("a write to", secret, caller.uid)
-            raise errors.InvalidArgument(f"{_REFUSAL}: correct the text, or remove the secret first")
+        """Raises InvalidArgument if the text of an open file is such a slip, whatever may follow it.
 
-    async def _threatens_fields(
-        self, secret: str, content: bytes, may_read: Callable[[], bool], *, is_being_replaced: bool
-    ) -> bool:
-        """Whether `content` only resembles an object, and the secret has fields that nobody has removed,
-        other than to replace its file.
+        A removed secret counts too, since install(1), and mv(1) from another disk, remove what they replace.
         """
-        if not _may_be_slip(content):
-            return False
-        if not is_being_replaced and not await self._versions.is_in_use(secret):
-            return False
+        is_suspect = _may_be_slip(content) and await self._threatens_fields(secret, content, may_read)
+        if is_suspect and not json_text.can_be_completed(content):
+            self._log_refusal("a write to", secret, uid)
+            raise errors.InvalidArgument(f"{_REFUSAL}: correct the text")
+
+    async def _threatens_fields(self, secret: str, content: bytes, may_read: Callable[[], bool]) -> bool:
+        """Whether the secret's last content has fields, and `content` resembles an object."""
         field_names = (await self._former(secret)).field_names
         # A refusal must not confirm a guessed name to a writer who may not read.
         return bool(field_names) and json_text.resembles_object(content, field_names if may_read() else ())
