@@ -497,7 +497,8 @@ def test_a_log_is_stored_while_its_writer_sleeps_locks_streams_or_keeps_the_moun
     ]
     with opened(locked) as holder:
         fcntl.flock(holder, fcntl.LOCK_EX)
-        for batch in (activities[:4], activities[4:]):
+        # The last one needs a second of CPU time, which takes much longer while it shares the daemon.
+        for batch in (activities[:4], activities[4:5], activities[5:]):
             with ExitStack() as stack:
                 logs = {site.fresh(): activity for activity in batch}
                 for log, activity in logs.items():
