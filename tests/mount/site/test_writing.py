@@ -147,7 +147,8 @@ def test_a_tab_neither_erases_nor_sends_what_another_tab_has_changed(team, ann, 
     assert wait_for(lambda: texts(browser) == [])
 
 
-def test_two_tabs_write_two_issues(team, ann, browser):
+@pytest.mark.parametrize(("filed", "kept"), [("Second", "First"), ("First, and more", None)])
+def test_a_tab_keeps_its_new_issue_unless_another_tab_has_filed_that_text(team, ann, browser, filed, kept):
     name, _ = create(team, ann)
     address = f"{team.url}/forge/{name}/-/issues/new"
     browser.open(address)
@@ -156,12 +157,14 @@ def test_two_tabs_write_two_issues(team, ann, browser):
     browser.type("textarea", "First")
     with browser.other_tab(address):
         assert texts(browser) == ["First"]
-        browser.type("textarea", " or second")
-        browser.type("[name=title]", "Second")
+        browser.evaluate("document.querySelector('textarea').value = ''")
+        browser.type("textarea", filed)
+        browser.type("[name=title]", "Title")
         browser.follow("Open issue")
     until(browser, "window.isFiled")
-    browser.reload()
     assert texts(browser) == ["First"]
+    browser.reload()
+    assert texts(browser) == ([kept] if kept else [])
 
 
 def test_the_draft_of_an_edit_overwrites_no_later_edit_unseen(team, ann, browser):

@@ -70,12 +70,14 @@ const typedInThisTab = new WeakSet(); // the boxes
 const isForNewItem = (box) => box.form.elements.title && !box.closest(".edit");
 
 // Another tab has changed, sent or discarded a draft. This tab must not send or save an older copy of it.
-function followOtherTab(key) {
+function followOtherTab({ key, oldValue }) {
   const box = boxesIn(document).find((candidate) => keyOf(candidate) === key);
   if (!box) return;
   const draft = readDraft(key);
   if (isForNewItem(box) && typedInThisTab.has(box)) {
-    if (!draft) save(box); // the tabs write two new issues or patches, and the other one has been filed
+    // The tabs may write two issues or patches, which share a key. It is free again once the other is filed.
+    const former = JSON.parse(oldValue);
+    if (!draft && former.isSent && !former.text.includes(box.value)) save(box);
   } else if (draft) {
     unfold(box);
     fill(box, draft);
@@ -251,7 +253,7 @@ addEventListener("input", (event) => {
   if (boxesIn(document).includes(event.target)) save(event.target);
   countUnsent();
 });
-addEventListener("storage", (event) => followOtherTab(event.key));
+addEventListener("storage", followOtherTab);
 addEventListener("submit", (event) => {
   for (const box of boxesIn(document)) {
     if (box.form === event.target && readDraft(keyOf(box))) save(box, true);
