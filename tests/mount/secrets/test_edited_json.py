@@ -136,7 +136,7 @@ def test_a_slip_fails_a_program_that_first_removes_the_secret(file, tmp_path, pr
     edit.write_text(edit.read_text().replace(",}", "}"))
     assert not shell(file, f"{program} {edit} db").returncode
     assert password(file) == "hush"
-    assert not shell(file, 'echo > db; echo "$BROKEN" > db').returncode  # as the manual advises
+    assert not shell(file, 'echo x > db; echo "$BROKEN" > db').returncode  # as the manual advises
 
 
 def test_a_refusal_confirms_no_field_to_a_writer_who_may_not_read(aspen, file):
