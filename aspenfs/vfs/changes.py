@@ -169,16 +169,11 @@ class MountChanges:
 
     def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
         """Drops an item from the kernel's cache, if the kernel may have it."""
-        ino, data, parent, name, child, permissions, keeps_size = invalidation
+        ino, _, parent, name, child, _, _ = invalidation
         if ino is not None:
             inode = self.inodes.inode_of(tree, ino)
             if self.inodes.knows(inode):
-                if permissions and self.paths.covers(tree):
-                    self._changed.permissions_changed(inode)
-                if tree.has_keys and self.coherence.alone and not self._changed.is_held(inode):
-                    # The change's author is on this host, and its stat(2) could overtake the queue.
-                    self.coherence.kernel.drop_attributes(inode)
-                self.coherence.inode_changed(inode, data, keeps_size=keeps_size or tree.has_values)
+                self._invalidate_inode(tree, inode, invalidation)
         if parent is not None:
             above = self.inodes.inode_of(tree, parent)
             if self.inodes.knows(above):  # else the kernel caches none of its names
@@ -187,6 +182,18 @@ class MountChanges:
                     knows_child = bool(child) and self.inodes.knows(self.inodes.inode_of(tree, child))
                 self.names.invalidate((above, name), knows_child)
                 self.names.changed((above, name))
+
+    def _invalidate_inode(self, tree: Tree, inode: int, invalidation: Invalidation) -> None:
+        may_drop = invalidation.permissions or not self._changed.is_held(inode)
+        if tree.has_keys and self.coherence.alone and may_drop:
+            # The change's author is on this host, and its stat(2) could overtake the queue.
+            is_dropped = self.coherence.kernel.drop_attributes(inode)
+            if is_dropped and not invalidation.data:
+                return  # a second invalidation could make the kernel discard the reply with the new mode
+        if invalidation.permissions and tree.checks_paths:
+            self._changed.permissions_changed(inode)
+        keeps_size = invalidation.keeps_size or tree.has_values
+        self.coherence.inode_changed(inode, invalidation.data, keeps_size=keeps_size)
 
     def refresh_membership(self) -> bool:
         """Checks whether this node is still alone; call it often. Returns True if other nodes have just

@@ -5,14 +5,19 @@ import os
 import pytest
 
 from aspenfs import errors
+from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.host.local_user import GROUP_OBJ, OTHER, USER_OBJ
 from aspenfs.vfs import acl
 from aspenfs.vfs.inodes import ROOT_INODE
+from aspenfs.vfs.kernel.coherence import OPEN, Coherence
 from aspenfs.vfs.tree import Now, SetAttr
 from tests.coherence.mounts import Mount, with_mounts
-from tests.support.coherence.hosts import Hosts
+from tests.support.coherence.hosts import Hosts, run
 from tests.support.files.volumes import CALLER
-from tests.support.trees.subject import User
+from tests.support.trees.subject import Mounted, User
+from tests.support.vfs.file_systems import file_system
+from tests.support.vfs.mounts import TestMount, shown
+from tests.support.vfs.notices import Noted
 
 USER = User(7, 7)
 
@@ -76,3 +81,41 @@ def test_a_former_owner_changes_nothing_after_another_host_has_taken_the_file(na
         assert (await b.fs.attributes.getattr(inode))[1] == before
 
     with_mounts(test)
+
+
+async def close_from_outside(hosts: Hosts, name: bytes, mode: int):
+    """Closes an inode that the kernel of a node alone knows, in the way of a chmod(2) in secrets/keys/."""
+    hosts.alone, store = True, hosts.store(1)
+    outside = Mounted(KVTree(store, hosts.clock, mount=TestMount()))
+    await outside.mkdir(b"folder")
+    await outside.create(b"key", b"text")
+    kernel = Noted()
+    kernel.drop_attributes = lambda inode: kernel.dropped.append(inode) or True
+    tree = KVTree(store, hosts.clock, mount=TestMount())
+    fs = file_system([shown(tree)], 1, Coherence(store, OPEN, kernel))
+    store.observe(lambda _, events, __: fs.changes.on_change(events, own=False))
+    top, _, _ = await fs.lookups.lookup(ROOT_INODE, b"kv")
+    inode, _, _ = await fs.lookups.lookup(top, name, CALLER)
+    if name == b"key":  # USER has no process, and so is judged only while the file is open
+        await fs.files.open(inode, os.O_RDONLY, CALLER)
+    kernel.clear()
+    await outside.tree.setattr((await outside.stat(name)).ino, SetAttr(mode=mode), CALLER)
+    return fs, kernel, inode
+
+
+def test_a_node_alone_denies_the_open_of_a_key_that_another_entrance_has_closed() -> None:
+    async def test(hosts: Hosts) -> None:
+        fs, _, inode = await close_from_outside(hosts, b"key", 0o600)
+        with pytest.raises(errors.AccessDenied):
+            await fs.files.open(inode, os.O_RDONLY, USER)
+
+    run(test)
+
+
+def test_a_node_alone_queues_no_invalidation_that_could_overtake_a_folders_new_mode() -> None:
+    async def test(hosts: Hosts) -> None:
+        _, kernel, inode = await close_from_outside(hosts, b"folder", 0o700)
+        assert inode in kernel.dropped
+        assert inode not in dict(kernel.inodes)
+
+    run(test)

@@ -98,7 +98,7 @@ class PermissionChecks:
         tree, ino = self._inodes.locate(inode)
         is_change_certain = is_open and unsure[inode]
         view = self._inodes.view
-        if self._coherence.checks_paths(tree) and await seems_denied(tree, ino, access, caller, view):
+        if tree.checks_paths and await seems_denied(tree, ino, access, caller, view):
             _, uid, gid = shown_by(view, await tree.getattr(ino))
             if or_owner and caller.uid == uid:
                 return
@@ -107,7 +107,7 @@ class PermissionChecks:
             if overrides is None and is_change_certain:  # the caller's capabilities are unknown
                 overrides = not await seems_denied(tree, ino, access, caller, view, in_any_group=True)
             if overrides is False:
-                raise errors.AccessDenied(f"another host has changed the permissions of inode {inode}")
+                raise errors.AccessDenied(f"the permissions of inode {inode} have changed")
         if not is_open and self._recent_change(inode) is None:
             unsure.pop(inode, None)  # the kernel's copy of the former mode has expired
 
