@@ -77,7 +77,7 @@ function followOtherTab({ key, oldValue }) {
   if (isForNewItem(box) && typedInThisTab.has(box)) {
     // The tabs may write two issues or patches, which share a key. It is free again once the other is filed.
     const former = JSON.parse(oldValue);
-    if (!draft && former.isSent && !former.text.includes(box.value)) save(box);
+    if (!draft && former?.isSent && !former.text.includes(box.value)) save(box);
   } else if (draft) {
     unfold(box);
     fill(box, draft);
