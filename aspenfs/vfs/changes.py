@@ -184,6 +184,9 @@ class MountChanges:
                 self.names.changed((above, name))
 
     def _invalidate_inode(self, tree: Tree, inode: int, invalidation: Invalidation) -> None:
+        """Drops an inode that the kernel knows. New permissions do not wait for a hold on a node alone, where
+        nothing else keeps a call from passing a directory by its former mode.
+        """
         may_drop = invalidation.permissions or not self._changed.is_held(inode)
         if tree.has_keys and self.coherence.alone and may_drop:
             # The change's author is on this host, and its stat(2) could overtake the queue.

@@ -180,7 +180,7 @@ class KernelView[H: OpenValue]:
         """Whether a thread's request belongs to the system call of its last LOOKUP, and so is for a path.
 
         Some calls end with their LOOKUP, such as readlink(2). The time between the requests tells nothing,
-        since a busy host can part those of one call for long.
+        since a busy host can delay the second one. If the LOOKUP's call is unknown, the answer is True.
         """
         if thread not in self._lookup_calls:
             return False
