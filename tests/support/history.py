@@ -28,6 +28,7 @@ COMMITS: Final = {
     "0.8.0": "9560ed64ed4b5b169e84f325f24e249cf80ec5cc",
     "0.9.0": "205510e27fb175e01f150a5295476d7eaf39c6fd",
     "0.10.0": "fccceae39edf278c21fa94966af448135a0d7573",
+    "0.11.0": "1db7b564b0a957b97c398cdbd489581e7056fb4b",
 }
 PREVIOUS: Final = list(COMMITS)[-1]  # the release from which a running cluster is upgraded
 # With the directory named, git neither takes a repository above an archive nor refuses root a user's clone.
