@@ -1,4 +1,4 @@
-"""What release 0.10.0 offers to scripts and programs is still there (`tests/compat/surface-0.10.0.txt`).
+"""What release 0.11.0 offers to scripts and programs is still there (`tests/compat/surface-0.11.0.txt`).
 
 Metrics, paths and JSON fields need a mount (`tests/mount/upgrades/test_frozen_states.py`).
 """

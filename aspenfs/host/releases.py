@@ -9,8 +9,8 @@ from pathlib import Path
 from signal import SIGHUP
 from typing import Final
 
-PREVIOUS: Final = "0.10.0"  # the oldest release that may run beside this one, or hand a mount over to it
-PREVIOUS_LEVEL: Final = 11  # the highest feature level of that release, which no older one supports
+PREVIOUS: Final = "0.11.0"  # the oldest release that may run beside this one, or hand a mount over to it
+PREVIOUS_LEVEL: Final = 12  # the highest feature level of that release, which no older one supports
 
 BOTH_WAYS: Final = (
     f"either bring all members and clients to release {PREVIOUS} first, one host at a time, or unmount all "

@@ -1,6 +1,6 @@
 """Compares the time of the forge's pages with that in another release or checkout.
 
-    tools/bench forge-pages --against 0.10.0
+    tools/bench forge-pages --against 0.11.0
 
 Each side is a node of its own, and they take turns. The first table has the pages of `tools/bench gitea`.
 Then both nodes get many repositories with open issues, each with a recent comment, for the second table.

@@ -1,7 +1,7 @@
 """Measures how some 140 everyday operations grow with the data, and ranks the worst.
 
     tools/bench wide --only keys refs --scales 10,100
-    tools/bench wide --only "large-key:changes" "files:trash list" --scales 10 --against 0.10.0
+    tools/bench wide --only "large-key:changes" "files:trash list" --scales 10 --against 0.11.0
 
 Each suite gets a new single node for each scale, with the options of `aspen setup`. A scale multiplies the
 suite's usual size. Each row runs once. It needs git.

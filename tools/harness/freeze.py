@@ -20,6 +20,7 @@ from aspenfs.client.connection import ControlClient
 from tests.support import frozen_clusters, history
 from tests.support.frozen_clusters import MEMBERS, version_of
 from tests.support.mount.clusters import COMMAND_S, Cluster, Node
+from tests.support.mount.mounting import BIN
 from tests.support.mount.networks import HostNetwork
 from tests.support.waiting import wait_for
 
@@ -62,9 +63,14 @@ class Workload:
             ("0.2.0", self.write_secrets),
             ("0.2.0", self.use_forge),
             ("0.2.0", self.use_topics),
+            ("0.11.0", self.use_a_queue),
+            ("0.11.0", self.export_to_logins),
+            ("0.11.0", self.choose_modes_of_new_keys),
             ("0.3.0", self.take_snapshots),
             ("0.10.0", self.take_a_moment),
             ("0.1.0", self.change_and_remove),
+            ("0.11.0", self.rename_and_touch_folders),
+            ("0.11.0", self.remove_as_a_colleague),
             ("0.3.0", self.delete_a_snapshot),
             ("0.10.0", self.forget_former_contents),
             ("0.5.0", self.spare_and_erase),
@@ -187,6 +193,24 @@ class Workload:
         self.second.aspen("topic", "publish", "jobs", stdin=b"one\ntwo\nthree\n")
         self.third.aspen("topic", "consume", "jobs", "-g", "pool", "-n", "2")
 
+    def use_a_queue(self) -> None:
+        """One job is done, one has failed and waits, and one is delayed."""
+        self.first.aspen("topic", "create", "invoices", "--queue")
+        self.first.aspen("topic", "group", "create", "invoices", "billing")
+        self.second.aspen("topic", "publish", "invoices", "--producer", "shop", "good", "bad")
+        self.third.aspen("topic", "publish", "invoices", "--delay", "7d", "later")
+        worker = "topic", "consume", "invoices", "-g", "billing", "-n", "2", "--exec", "grep -q good"
+        self.third.aspen(*worker, check=False)
+        assert b"exit code 1" in self.first.aspen("topic", "jobs", "invoices", "billing")
+
+    def export_to_logins(self) -> None:
+        self.first.aspen("export", "create", "docs", "files/docs", "--trust", "login")
+
+    def choose_modes_of_new_keys(self) -> None:
+        """The umask decides the mode of the new key, and leaves that of the existing one."""
+        self.second.sh(f"umask 077; for key in app/new app/then; do {BIN}/aspen kv put $key 4; done")
+        assert self.second.sh("stat -c %a kv/app/new kv/app/then").split() == ["600", "644"]
+
     def take_snapshots(self) -> None:
         """After a snapshot, evaluation keeps each row at its first change."""
         self.first.aspen("snapshot", "create", "first")
@@ -209,6 +233,23 @@ class Workload:
             mv kv/app/db kv/app/database
             echo 'a password' > kv/private/pasted
             echo gone > kv/private/pasted
+            """
+        )
+
+    def rename_and_touch_folders(self) -> None:
+        """The rename of a folder with more than 58 keys is a transaction of its own kind."""
+        self.third.call("kv.txn", then=[_put(f"staging/{number}", b"x") for number in range(80)])
+        self.third.sh("mv -T kv/staging kv/released")
+        self.second.sh("touch kv/app; touch -d @1700000000 kv/released")
+        self.first.sh("touch -d @1700000000 secrets/secret/app")
+
+    def remove_as_a_colleague(self) -> None:
+        """The file's row then names its remover."""
+        self.second.sh(
+            """
+            install -d -m 777 files/team
+            install -o 1000 -m 666 files/docs/log files/team/notes
+            setpriv --reuid 1001 --regid 1001 --clear-groups rm files/team/notes
             """
         )
 

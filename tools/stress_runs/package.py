@@ -24,7 +24,6 @@ from tools.stress_runs.container import Container, add_root_arguments, prepare_r
 PACKAGES = "systemd,systemd-sysv,dbus,procps,curl,man-db"  # nothing that the package must depend on
 HOUSEKEEPERS = "needrestart plocate"
 HOST_SETTINGS = "ca-certificates tzdata"
-LAST_ON_DEBIANS_PYTHON = "0.10.0"
 PYTHON = "/usr/lib/aspenfs/current/bin/python"
 UNIT = "aspenfs@mnt-aspen.service"
 BUILDS = "/usr/lib/aspenfs/builds"
@@ -270,7 +269,7 @@ def over_checkout(host: Host) -> None:
 
 
 def refused_upgrade(host: Host) -> None:
-    """on a host with release 0.10.0 and Debian's Python, a forbidden upgrade unpacks nothing"""
+    """on a host with the previous release, a forbidden upgrade unpacks nothing"""
     host.apt("install --no-install-recommends /root/release.deb")
     host.box.write("/usr/bin/writer", WRITER, 0o755)
     host.open_fuse_device()
@@ -290,12 +289,12 @@ def refused_upgrade(host: Host) -> None:
     assert "REFUSED for the mount of root" not in said, said
     assert host.sh("dpkg --audit; dpkg --verify aspenfs") == ""
     assert host.sh("ls /usr/lib/aspenfs").split() == ["builds", "current", "packaged"]
-    assert LAST_ON_DEBIANS_PYTHON in host.sh("aspen --version")
+    assert history.PREVIOUS in host.sh("aspen --version")
     host.sh(f"rm {ANNS_STATE}/backup-recipients")
 
 
-def change_of_python(host: Host) -> None:
-    """the mounts go to the bundled Python, back, and there again, and their programs see no error"""
+def change_of_release(host: Host) -> None:
+    """the mounts go to this release, back, and there again, and their programs see no error"""
     invocation = host.box.show(UNIT, "InvocationID")
     for name in ("new", "release", "new"):
         before = host.current()
@@ -305,8 +304,7 @@ def change_of_python(host: Host) -> None:
         assert host.build_of() == host.build_of(ANNS_STATE) == host.current() != before
         assert "hunter2" in host.sh("cat /mnt/aspen/secrets/secret/db")
     assert host.sh("readlink /proc/$(cat /var/lib/aspenfs/daemon.pid)/exe") == f"{host.current()}/bin/python"
-    host.apt("autoremove")
-    host.sh("[ -e $(readlink /proc/$(cat /var/lib/aspenfs/keeper.pid)/exe) ]")  # it is still Debian's
+    host.sh("[ -e $(readlink /proc/$(cat /var/lib/aspenfs/keeper.pid)/exe) ]")  # it stays in its build
     host.crash("/var/lib/aspenfs")
     assert host.build_of() == host.current()
     assert host.box.show(UNIT, "InvocationID") == invocation
@@ -399,8 +397,8 @@ def run(arguments: argparse.Namespace) -> int:
         files = dict(zip(("old", "new"), packages, strict=False))
         try_on_fresh_host(arguments.root, files, steps)
         if not arguments.no_upgrades:
-            files = {"release": build_release(LAST_ON_DEBIANS_PYTHON, scratch, builder), "new": packages[-1]}
-            try_on_fresh_host(arguments.root, files, [refused_upgrade, change_of_python])
+            files = {"release": build_release(history.PREVIOUS, scratch, builder), "new": packages[-1]}
+            try_on_fresh_host(arguments.root, files, [refused_upgrade, change_of_release])
         if not arguments.packages and shutil.which("lintian"):
             return subprocess.call(["lintian", "--allow-root", "--fail-on", "error,warning", packages[-1]])
     return 0

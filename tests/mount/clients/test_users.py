@@ -168,23 +168,43 @@ def test_an_acl_lets_a_user_in_and_files_without_one_cost_no_call(member: Node, 
     assert run(host, 0, "echo b >> files/many/f; getfacl -cn files/many/f").startswith("user::rw- user:0:rw-")
 
 
-def test_an_older_mount_copies_without_an_acl_and_lets_nobody_new_in(member: Node, host: ClientHost) -> None:
+@pytest.fixture
+def older_mount() -> Iterator[tuple[Node, ClientHost]]:
+    """Yields a member, and a client that release 0.10.0 has mounted. Its kernel has stayed without ACLs."""
+    with (
+        closing(releases.TENTH()) as oldest,
+        closing(releases.PREVIOUS()) as previous,
+        Cluster(1, network=Loopback(1), options="acl") as cluster,
+        closing(ClientHost(1, cluster.network)) as host,
+    ):
+        member = cluster[1]
+        previous.used_by(member)
+        open_secrets(cluster.start())
+        member.sh(f"install -d -o {ANN} -g {TEAM} files/plain")
+        line = make_export(member, "plain", "files/plain", "--user", f"{ANN}:{TEAM}", "--older-snapshots")
+        previous.used_by(host)
+        host.attach(line).stop()
+        oldest.used_by(host)
+        host.start()
+        previous.used_by(host)
+        host.restart()
+        for one in (host, member):
+            releases.upgrade(one)
+            one.restart()
+        host.wait_connected()
+        yield member, host
+
+
+def test_an_older_mount_copies_without_an_acl_and_lets_nobody_new_in(older_mount) -> None:
+    member, host = older_mount
     acls = {
         "named": f"u:{EVE}:rw,g::-,o::-",
         "denied": f"u:{BOB}:-,g::r,o::r",
         "wider": f"u:{EVE}:rw,g::r,o::r",
     }
-    member.sh(f"install -d -o {ANN} -g {TEAM} files/plain")
     for name, entries in acls.items():
         member.sh(f"cd files/plain; echo 1 > {name}; chown {ANN}:{TEAM} {name}; setfacl -m {entries} {name}")
-    line = make_export(member, "plain", "files/plain", "--user", f"{ANN}:{TEAM}", "--older-snapshots")
-    host.attach(line).stop()
-    with closing(releases.TENTH()) as release:
-        release.used_by(host)
-        host.start()
-        assert run(host, 0, "stat -c %a files/plain/named") == "600"
-        releases.upgrade(host)
-        host.restart()  # its kernel stays without ACLs
+    assert run(host, 0, "stat -c %a files/plain/named") == "600"
     member.aspen("snapshot", "create", "acls")
     host.sh("cp -p .snapshots/acls/files/plain/named files/plain/restored; cd files/plain; sed -i s/1/2/ *")
     assert member.sh("cd files/plain; stat -c %a named restored denied wider").split() == [

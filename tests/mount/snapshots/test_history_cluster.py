@@ -138,11 +138,10 @@ def test_an_upgraded_node_keeps_its_versions_and_records_removers_from_level_12(
         node = cluster.start()[1]
         node.sh("install -d -m 777 files/d; cd files/d; echo old | tee early late; chmod 666 *")
         reading = f"cd .snapshots/{take_moment(node)}/files/d; {bob} grep -s old early late"
+        node.sh(f"{bob} rm files/d/early")
         node.stop()
         upgrade(node)
         node.start()
-        node.sh(f"{bob} rm files/d/early")
         assert node.sh(reading, check=False) == "late:old\n"
-        aspen(node, "files", "keep", "7d")
         node.sh(f"{bob} rm files/d/late")
         assert node.sh(reading, check=False) == "late:old\n"

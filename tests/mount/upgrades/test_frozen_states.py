@@ -43,7 +43,8 @@ SEVENTH = "cb9e7b6"
 EIGHTH = "9560ed6"
 NINTH = "205510e"
 TENTH = "fccceae"
-COMMITS = [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH]
+ELEVENTH = "1db7b56"
+COMMITS = [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH]
 # The stored tokens, certificates and trash begin to expire after nine years.
 IS_UNEXPIRED = time.gmtime().tm_year < 2035
 LISTINGS = {
@@ -539,15 +540,30 @@ def check_what_level_11_stores(node: FrozenNode) -> None:
     )
 
 
+def check_what_level_12_stores(node: FrozenNode) -> None:
+    folder = node.mountpoint / "kv/released"
+    (export,) = [one for one in node.listing("export list") if one["name"] == "drafts"]
+    node.check(
+        {
+            "a renamed folder of keys": len(os.listdir(folder)),
+            "the time of a folder of keys": int(folder.stat().st_mtime),
+            "an export for logins": export["trust"],
+        }
+    )
+
+
 @pytest.mark.parametrize(
     ("commit", "source"),
     cases(
-        (TENTH, "state"),
-        (TENTH, "encrypted_backup"),
-        (TENTH, "points"),
+        (ELEVENTH, "state"),
+        (ELEVENTH, "encrypted_backup"),
+        (ELEVENTH, "points"),
         (THIRD, "state"),
         (SECOND, "state"),
         long=[
+            (TENTH, "state"),
+            (TENTH, "encrypted_backup"),
+            (TENTH, "points"),
             (NINTH, "state"),
             (NINTH, "encrypted_backup"),
             (NINTH, "points"),
@@ -591,6 +607,8 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
             node.check({"the retention of keys": node.listing("kv retention")[0]["retention_s"]})
         if node.is_at_least(TENTH):
             check_what_level_11_stores(node)
+        if node.is_at_least(ELEVENTH):
+            check_what_level_12_stores(node)
         if source != "state":
             node.aspen("hook", "resume", "changes")
         check_work_goes_on(node)
@@ -601,8 +619,8 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
 
 
 def test_the_released_metrics_paths_and_json_fields_are_there() -> None:
-    """The rest of `surface-0.10.0.txt` needs no mount (`tests/test_surface.py`)."""
-    with closing(FrozenNode(TENTH)) as node:
+    """The rest of `surface-0.11.0.txt` needs no mount (`tests/test_surface.py`)."""
+    with closing(FrozenNode(ELEVENTH)) as node:
         node.open_state()
         file = node.mountpoint / "cluster/metrics"
         assert wait_for(lambda: "_hook_active" in file.read_text())  # hooks are loaded after the mount

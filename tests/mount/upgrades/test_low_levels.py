@@ -1,4 +1,4 @@
-"""A cluster below feature level 11 serves nothing, and opens whole by the advice that its mount prints."""
+"""A cluster below feature level 12 serves nothing, and opens whole by the advice that its mount prints."""
 
 import json
 import re
@@ -13,19 +13,19 @@ import pytest
 from aspenfs.state_machine import levels
 from tests.support.mount.clusters import NAME, Cluster
 from tests.support.mount.forking import forked
-from tests.support.mount.releases import Release, upgrade
+from tests.support.mount.releases import PREVIOUS, Release, upgrade
 from tests.support.waiting import DEADLINE_S, wait_for
 
 SMALL_LOG = True
 pytestmark = pytest.mark.mount
-OLD_LEVEL = 9
+OLD_LEVEL = 11
 FILL = "echo text > files/note; echo value > kv/key; sync files/note"
 READ = "cat files/note kv/key"
 
 
 @pytest.fixture(scope="module")
 def old_release():
-    with closing(Release("0.8.0")) as release:
+    with closing(Release("0.10.0")) as release:
         yield release
 
 
@@ -116,7 +116,7 @@ def test_members_wait_for_a_dead_one_and_can_go_back_or_remove_it(own_cluster, o
 
 
 def test_a_member_without_a_quorum_is_recovered_and_can_still_go_to_the_last_release(old_release, unforked):
-    with Cluster(2) as cluster, closing(Release("0.10.0")) as last_release:
+    with Cluster(2) as cluster, closing(PREVIOUS()) as last_release:
         (node,) = fill_and_lose_last(cluster, old_release)
         with waiting_mount(node) as mount:
             recovery = mount.advice(r"waits for n2: .*run: aspen (recover \S+)")

@@ -32,13 +32,13 @@ with open(sys.argv[1], "wb", buffering=0) as file:
 
 @pytest.fixture(scope="module")
 def older():
-    with closing(releases.Release("0.8.0")) as release, forking.serving(release.path):
+    with closing(releases.TENTH()) as release, forking.serving(release.path):
         yield release
 
 
 @pytest.fixture(scope="module")
 def previous():
-    with closing(releases.Release("0.10.0")) as release, forking.serving(release.path):
+    with closing(releases.PREVIOUS()) as release, forking.serving(release.path):
         yield release
 
 
@@ -82,15 +82,15 @@ def test_a_running_cluster_goes_through_the_previous_release(older, previous):
 
         for host in (first, client):
             said = refusal_of_upgrade(host)
-            assert "runs release 0.8.0" in said
+            assert "runs release 0.10.0" in said
             assert BOTH_WAYS in said
         previous.used_by(first)
         restart(first)
-        assert "level 9, and must reach 11, for which it waits for n2, n3" in refusal_of_upgrade(first)
+        assert "level 11, and must reach 12, for which it waits for n2, n3" in refusal_of_upgrade(first)
         for node in others:
             previous.used_by(node)
             restart(node)
-        cluster.wait_for(lambda: all(node.call("status")["feature_level"] == 11 for node in cluster))
+        cluster.wait_for(lambda: all(node.call("status")["feature_level"] == 12 for node in cluster))
         client.wait_connected()
         for node in others:  # at least one of them does not serve that client
             assert "older clients are connected: all on " in refusal_of_upgrade(node)
@@ -158,7 +158,7 @@ def test_an_unmounted_host_can_go_back_or_take_all_along_and_a_client_keeps_its_
             started.result()
         open_secrets(cluster)
         written.result()
-        assert wait_for(lambda: "install 0.10.0 on it" in str(conditions(client)), DEADLINE_S)
+        assert wait_for(lambda: "install 0.11.0 on it" in str(conditions(client)), DEADLINE_S)
         with pytest.raises(OSError, match="not supported"):
             (client.mountpoint / "files/further").write_text("")
         write("refused")
@@ -173,7 +173,7 @@ def test_an_unmounted_host_can_go_back_or_take_all_along_and_a_client_keeps_its_
 
         client.stop()
         older.used_by(client)
-        with pytest.raises(AssertionError, match=r"release 0\.8\.0 of this client is too old"):
+        with pytest.raises(AssertionError, match=r"release 0\.10\.0 of this client is too old"):
             client.start()
 
 

@@ -168,6 +168,9 @@ class HostStore:
     def level_changed(self) -> list[Callable[[], object]]:
         return self.engine.level_changed
 
+    def all_rows(self):
+        return self.engine.overlay
+
     # --- applying ---
 
     def apply_next(self) -> None:

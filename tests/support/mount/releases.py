@@ -80,7 +80,7 @@ def unpack_state(directory: Path, commit: str = "61cef80") -> None:
 
 
 def surface(kind: str) -> list[str]:
-    """Returns the items of one kind, such as `option`, that release 0.10.0 offers to scripts."""
-    items = re.findall(rf"(?m)^{kind} +(.*)", (COMPAT / "surface-0.10.0.txt").read_text())
+    """Returns the items of one kind, such as `option`, that release 0.11.0 offers to scripts."""
+    items = re.findall(rf"(?m)^{kind} +(.*)", (COMPAT / "surface-0.11.0.txt").read_text())
     assert items
     return items
