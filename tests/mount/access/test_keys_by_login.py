@@ -184,6 +184,14 @@ def test_keys_become_variables_as_on_a_member(site):
     assert "no such key" in site.ann("run --env-key app/none -- true", 125)
 
 
+def test_a_key_with_a_newline_is_no_variable_until_the_printed_command_has_run(site):
+    put(site.ann, "app/echoed", "'80\n'")
+    assert "has no fields" in site.ann("run --env keys/app/echoed -- true", 125)
+    refusal = site.ann("run --env B=keys/app/echoed -- true", 125)
+    site.host.sh(f"PATH={BIN}:$PATH; {refusal.splitlines()[2]}")
+    assert site.ann("kv get app/echoed") == "80"
+
+
 def test_the_status_asks_the_cluster_only_with_its_option(site):
     assert "aspen status --login" in site.ann("status", 4)
     assert json.loads(site.ann("status --json", 4))["daemon"] is None

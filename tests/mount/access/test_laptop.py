@@ -62,6 +62,9 @@ def test_a_login_serves_for_people_and_secrets_and_outlasts_its_member():
         refused = ann.run(f"{BIN}/aspen", "secrets", "policy", "put", "p", "-", stdin=denying, check=False)
         assert (refused.returncode, b"write secret/data/prod/*" in refused.stderr) == (1, True)
 
+        says(ann, "secrets put secret/echoed value=-", b"hush\n")
+        for path in "secret/echoed", "secret/echoed.d/value":
+            assert "put secret/echoed value=-" in ann.refused("run", "--env", f"A={path}", "true")
         run = "run --env secret/db --env C=secret/db.d/B -- printenv A C"
         assert "secret/db" in bob.refused(*run.split())
         assert "--host is for Unix" in ann.refused("secrets", "allow", "@ops", "secret/db", "--host", "n1")

@@ -157,6 +157,8 @@ def test_the_program_replaces_the_command_and_has_the_fields_as_they_are(member,
         ("--env-file secret/closed true", 125, "no policy"),
         ("--env-file secret/app/fine true", 125, "use --env /"),
         ("--env-file {kv}/setting true", 125, "line 1"),
+        ("--env {kv}/setting true", 125, "has no fields"),
+        ("--env A={kv}/setting true", 125, "would get the newline"),
         ("--env-file /dev/stdin true", 125, "use a regular file"),
         ("--env secret/app/nul true", 125, "'A' of"),
         ("--env secret/app/name true", 125, "not a valid variable name"),
@@ -270,18 +272,34 @@ def test_a_stop_during_a_restart_starts_nothing_and_a_stubborn_program_is_killed
     assert not stopped.lines("start two")
 
 
-def test_a_password_with_a_newline_passes_unchanged_and_is_reported_once(member, start):
-    member.sh("echo hush > secrets/secret/app/rotated")
+@pytest.mark.parametrize("place", ["member", "client"])
+def test_a_password_with_a_newline_is_refused_and_later_held_back(member, start, place, request):
+    node, name = request.getfixturevalue(place), f"secret/app/echoed-{place}"
+    option = f"PW={node.mountpoint}/secrets/{name}"
+    member.sh(f"mkdir -p secrets/secret/app; echo hush > secrets/{name}")
+    refused = aspen(node, "run", "--env", option, "echo", "started")
+    assert (refused.returncode, refused.stdout, "hush" in refused.stderr) == (125, "", False)
+    assert aspen(node, "run", "--env", f"{option}.d/value", "true").returncode == 125
+    member.sh(f"PATH={BIN}:$PATH; {refused.stderr.splitlines()[2]}")
     script = 'echo "length ${#PW}"; exec sleep infinity'
-    running = start(member, "--env", "PW=secret/app/rotated", "--restart", script=script)
-    running.wait("length 5")
-    member.sh("echo hushed > secrets/secret/app/rotated")
-    running.wait("length 7")
-    member.sh('cd secrets/secret/app; printf %s "$(cat rotated)" > rotated')
+    running = start(node, "--env", option, "--restart", script=script)
+    running.wait("length 4")
+    member.sh(f"echo hushed > secrets/{name}")
+    running.wait("would get the newline")
+    member.sh(f"printf hushed > secrets/{name}")
     running.wait("length 6")
-    (warning,) = running.lines("PW ends with a newline")
-    assert 'printf %s "$(COMMAND)"' in warning
+    assert running.lines("length") == ["length 4", "length 6"]
     assert not running.lines("hush")
+
+
+def test_the_printed_command_keeps_a_newline_as_a_field(member):
+    member.sh("mkdir -p secrets/secret/app; echo hush > secrets/secret/app/kept")
+    refused = aspen(member, "run", "--env", "PW=secret/app/kept", "true")
+    *_, advice, command = refused.stderr.splitlines()
+    member.sh(f"PATH={BIN}:$PATH; {command}; ! {command}")
+    assert aspen(member, "run", "--env", "PW=secret/app/kept", "true").returncode == 125
+    done = aspen(member, "run", "--env", advice.split()[-2], "printenv", "PW")
+    assert (done.stdout, done.stderr) == ("hush\n\n", "")
 
 
 def test_no_bad_change_reaches_the_program(member, start):

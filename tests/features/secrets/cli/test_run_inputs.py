@@ -1,6 +1,7 @@
 """When the inputs of `aspen run` count as changed. Each pause between two polls runs one step of a script."""
 
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -89,16 +90,11 @@ def test_a_skipped_entry_is_reported_once_and_counts_when_it_can_be_read(tmp_pat
 @pytest.mark.parametrize(
     ("text", "how", "advice"),
     [
-        ("A=hush\n", {}, "--env-file"),
-        ("hush", {}, "--env NAME=SECRET"),
-        ('{"A": "hush",}', {}, "invalid JSON"),
         ('{"user": "a", "password": "hush"}', {"variable": "PGPASSWORD"}, ".d/FIELD"),
-        ("A=hush\n", {"variable": "A"}, "--env-file"),
+        ("A=hush\nB=2\n", {"variable": "A"}, "--env-file"),
         ("", {"variable": "A"}, "is empty"),
         ("# hush\n", {"is_env_file": True}, "no variables"),
         ("A=$hush\n", {"is_env_file": True}, "line 1"),
-        ("hush\n", {"variable": "A"}, "A ends with a newline"),
-        ("hush\r\n", {"variable": "A"}, "A ends with a newline"),
         ('{"A": "hush", "B": "hush\\n"}', {}, "B ends with a newline"),
         ("-----BEGIN\nhush\n", {"variable": "A"}, ""),
         ('{"type": "a", "key": "hush"}\n', {"variable": "CREDENTIALS"}, ""),
@@ -114,6 +110,40 @@ def test_only_an_input_of_doubtful_use_gets_advice(tmp_path, capsys, text, how, 
     said = capsys.readouterr().err
     assert advice in said if advice else not said
     assert "hush" not in said
+
+
+@pytest.mark.parametrize(
+    ("text", "variable", "advice"),
+    [
+        ("A=hush\n", "", "--env-file"),
+        ("hush", "", "--env NAME="),
+        ('{"A": "hush",}', "", "valid JSON"),
+        ("", "", "--env NAME="),
+        ("{}", "", "--env NAME="),
+        ("hush\n", "A", "without the newline"),
+        ("\n", "A", "without the newline"),
+        ("A=hush\n", "A", "--env-file"),
+        ('{"exact": "hush\\n"}\n', "A", "input.d/exact"),
+    ],
+)
+def test_an_input_that_gives_wrong_variables_is_refused(tmp_path, text, variable, advice):
+    (tmp_path / "input").write_text(text)
+    with pytest.raises(Failure) as refusal:
+        Inputs([Secret(f"{tmp_path}/input", variable)], []).first(waits=False)
+    assert advice in refusal.value.advice
+    assert "hush" not in refusal.value.message + refusal.value.advice
+
+
+@pytest.mark.parametrize("end", [b"\n", b"\r\n"])
+def test_the_printed_command_removes_only_the_line_end_of_a_file(tmp_path, end):
+    file = tmp_path / "it's mine"
+    file.write_bytes(b" a\\n%s " + end)
+    inputs = Inputs([Secret(str(file), "A")], [])
+    with pytest.raises(Failure) as refusal:
+        inputs.first(waits=False)
+    for _ in range(2):
+        subprocess.run(["sh", "-c", refusal.value.advice.splitlines()[1]], check=True)
+        assert inputs.first(waits=False).variables == {b"A": b" a\\n%s "}
 
 
 @pytest.mark.parametrize(
