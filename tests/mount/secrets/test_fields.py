@@ -87,6 +87,22 @@ def test_a_reference_is_expanded_or_else_refused(aspen, file, verb):
     assert stored(file)["B"] == "xhush"
 
 
+@pytest.mark.parametrize("words", ["put", "patch", "put --expand"])
+def test_a_reference_without_braces_to_an_earlier_line_is_refused(aspen, file, words):
+    command = f"secrets {words} secret/db --from-file - --format env"
+    for value in "x$A/y", '"x $A"':
+        assert re.search(r"line 2: .*write \$\{NAME\}", aspen(command, REFUSED, stdin=f"A=hush\nB={value}"))
+    assert stored(file) == STORED
+    aspen(command, stdin="A=$B\nB='$A'\nC=$$A$AB")
+    assert stored(file).items() >= {"A": "$B", "B": "$A", "C": "$$A$AB"}.items()
+
+
+@pytest.mark.parametrize("content", [b"\xfe\xed\xfe\xed\0\n", "é\x1b[0m\r\n".encode()])
+def test_get_raw_prints_the_bytes_of_the_file(node, aspen, content):
+    (node.mountpoint / "secrets/secret/store").write_bytes(content)
+    assert node.aspen("secrets", "get", "secret/store", "--field", "value", "--raw") == content
+
+
 def test_put_if_changed_adds_only_a_version_that_makes_a_difference(aspen, file):
     put = "secrets put secret/db --if-changed"
     assert json.loads(aspen(f"{put} a=1 b=2 --json"))["changed"]

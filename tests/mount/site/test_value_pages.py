@@ -318,6 +318,8 @@ def test_a_pasted_reference_is_expanded_or_else_refused(team):
     page = team.admin.post("/secrets/secret/referring?tab=paste", form)
     assert page.status == 400
     assert re.search("line 2: .*Expand references", page.text())
+    page = team.admin.post("/secrets/secret/referring?tab=paste", form | {"text": "A=hush\r\nB=x$A"})
+    assert (page.status, "write ${NAME}" in page.text()) == (400, True)
     page = team.admin.post("/secrets/secret/referring?tab=paste", form | {"text": "A=hush\r\nB='x${A}'"})
     assert re.findall(r"Pasted line \d", page.text()) == ["Pasted line 2"]
     assert "hush" not in page.response.text

@@ -28,7 +28,10 @@ EARLIER = "A=one\nE=\n"
         ("${E-x}${U-y}${A:+z}${E:+w}${A:?why}", "yzone", "OPERATOR"),
         ("${U:-${A:-${U}}}", "one", "OPERATOR"),
         ("${OUTER:-x}", "x", "INHERITED"),
-        ("pa$$word$A", "pa$$word$A", "DOLLAR"),
+        ("pa$$A$word", "pa$$A$word", "DOLLAR"),
+        ("x$A/y", "x$A/y", "BARE_REFERENCE"),
+        (r'"\\$A"', r"\$A", "BARE_REFERENCE"),
+        (r'"\$A"', r"\$A", "ESCAPE"),
         (r'"5\$"', r"5\$", "ESCAPE"),
         (r"'\'\\'", "'\\", "BACKSLASHES SYSTEMD"),
         (r"a\nb", r"a\nb", None),
@@ -109,6 +112,15 @@ def test_a_backslash_gets_a_warning_if_systemd_reads_it_differently(tmp_path, qu
             assert EnvDifference.SYSTEMD not in file.differences, text
         else:
             assert file.differences, text
+
+
+def test_a_written_value_that_names_another_field_is_imported_again():
+    fields = {"A": "1", "B": "it's\n$A"}
+    file = read_env(text := write_env(fields))
+    file.require_expanded("")
+    assert file.fields == dotenv_values(stream=io.StringIO(text)) == fields
+    with pytest.raises(errors.InvalidArgument, match="another field"):
+        write_env({"A": "1", "B": "\\ $A"})
 
 
 def test_a_continued_comment_gets_a_warning_only_before_an_assignment():
