@@ -17,6 +17,9 @@ from aspenfs.state_machine.types import Operation, delete, put
 
 RETENTION_S_MAX: Final = 7 * 86_400  # also the default
 LONG_HISTORY_BYTES_MAX: Final = 256 * MIB  # of the whole history, counted like HISTORY_BYTES_MAX
+# Above this, writers of large values wait for compaction. The rest up to twice the limit is for the writes
+# in flight, and for what a follower has not measured at its start.
+LAGGING_HISTORY_BYTES: Final = LONG_HISTORY_BYTES_MAX * 5 // 4
 _ROW: Final = b"c/retention"
 _EXPIRY_PERIOD_NS: Final = 600 * 10**9  # revisions expire together, so that few entries are needed for it
 _STEP_ROWS: Final = 5_000  # that `expired_until` reads at a time: some 20 ms

@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 
 from aspenfs import errors
 from aspenfs.cluster.state import database
 from aspenfs.cluster.state.database import StateDb
-from aspenfs.cluster.store import history_compaction
+from aspenfs.cluster.store import history_compaction, writer
 from aspenfs.cluster.store.disk_space import DiskReserve
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.limits import MIB
@@ -21,12 +22,12 @@ from aspenfs.state_machine import history, keys, levels, retention, spared
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.memory_state import MemoryState
 from aspenfs.state_machine.state import internal
-from aspenfs.state_machine.types import Record, delete, delete_range, put
+from aspenfs.state_machine.types import Record, append, delete, delete_range, merge, put
 from tests.support.cluster.driver import open_store, running
 from tests.support.machine import require
 from tests.support.sizes import sized
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
-from tests.support.waiting import until
+from tests.support.waiting import NEVER_S, until
 
 VALUE = b"v" * 200_000
 
@@ -225,6 +226,37 @@ def long_history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lo
 
 def about_the_minimum(size_mib: float) -> bool:
     return 1 <= size_mib < 1.02
+
+
+def test_only_the_writer_of_a_large_key_waits_for_a_lagging_compaction(long_history, monkeypatch) -> None:
+    async def burst() -> None:
+        for _ in range(20):
+            await store.txn([], [merge(b"k/large", append(b"a"))])
+
+    async def main() -> None:
+        await store.require_level(levels.LONG_HISTORY)
+        await store.txn([], [put(b"k/large", bytes(MIB - 20))])
+        await store.txn([], [put(b"k/small", b"first")])
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(burst)
+            while len(store.get(b"k/large").value) < MIB:
+                await trio.testing.wait_all_tasks_blocked()
+                await store.txn([], [put(b"k/small", b"second")])
+                assert store.engine.history_bytes < 8 * MIB
+                await long_history.compaction.take_turn(is_alone=False)
+        assert [value.record.value for value in store.past_values(b"k/small")] == [b"second", b"first"]
+
+    monkeypatch.setattr(writer, "LAGGING_HISTORY_BYTES", 5 * MIB)
+    monkeypatch.setattr(writer, "_COMPACTION_WAIT_S", NEVER_S)
+    store = long_history.store
+    trio.run(main)
+
+
+def test_a_compaction_that_never_comes_only_slows_a_writer(long_history, monkeypatch) -> None:
+    monkeypatch.setattr(writer, "LAGGING_HISTORY_BYTES", 0)
+    clock = trio.testing.MockClock(autojump_threshold=0)
+    trio.run(long_history.write, 5, clock=clock)
+    assert clock.current_time() == pytest.approx(4 * writer._COMPACTION_WAIT_S, abs=0.1)
 
 
 def test_the_history_outgrows_its_minimum_only_at_level_10_and_within_its_bound(long_history) -> None:

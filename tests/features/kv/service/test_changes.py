@@ -8,6 +8,7 @@ from aspenfs.features.changes.core.folding import folded
 from aspenfs.features.kv.api import KeyHistories, with_bursts
 from aspenfs.state_machine import keys as key_names
 from aspenfs.state_machine import levels
+from aspenfs.state_machine.endings import CONTINUES
 from aspenfs.state_machine.lazy_values import LazyValues
 from aspenfs.state_machine.state import Unloaded
 from aspenfs.state_machine.types import delete, put
@@ -73,6 +74,17 @@ async def test_a_list_loads_only_the_large_values_of_its_diffs():
     assert histories.values_of(found.changes[20], LARGE) == (values[19], values[20])
     assert rows.loaded_count <= 4
     assert rows.version_count < 20
+
+
+@in_trio_without_leaks
+async def test_a_list_loads_no_step_of_a_file_that_is_edited_in_place():
+    keys, rows = await counting_keys()
+    await keys.write(put(b"k/state", os.urandom(LARGE)))
+    for _ in range(50):
+        step = {CONTINUES: keys.store.get(b"k/state").mod_revision}
+        await keys.write(put(b"k/state", os.urandom(LARGE), attributes=step), after_s=1)
+    _, found = await listed(keys)
+    assert (len(found.changes), rows.loaded_count) == (1, 0)
 
 
 @in_trio_without_leaks
