@@ -15,20 +15,19 @@ WRITE = call(0, 1, "a socket", "write", "old")
 
 
 @pytest.mark.parametrize(
-    ("subject", "entrance", "called", "outcome"),
+    ("subject", "entrance"),
     [
-        ("secrets", "mount", 3, Outcome.DOUBLE_RM),
-        ("secrets", "client", 3, Outcome.DOUBLE_RM),
-        ("keys", "secrets/keys", 3, Outcome.DOUBLE_RM),
-        ("secrets", "mount", 5, Outcome.ANOMALY),
-        ("keys", "mount", 3, Outcome.ANOMALY),
-        ("keys", "etcd", 3, Outcome.ANOMALY),
-        ("files", "mount", 3, Outcome.ANOMALY),
+        ("secrets", "mount"),
+        ("secrets", "client"),
+        ("keys", "secrets/keys"),
+        ("keys", "etcd"),
+        ("files", "mount"),
     ],
 )
-def test_two_removals_may_succeed_only_below_secrets_and_at_the_same_time(subject, entrance, called, outcome):
+@pytest.mark.parametrize(("result", "outcome"), [(True, Outcome.ANOMALY), (False, Outcome.LINEARIZABLE)])
+def test_only_one_of_two_removals_may_succeed(subject, entrance, result, outcome):
     first = call(2, 4, f"a {entrance}", "remove", result=True)
-    second = call(called, 6, f"b {entrance}", "remove", result=True)
+    second = call(3, 6, f"b {entrance}", "remove", result=result)
     assert judge(subject, [WRITE, first, second]) is outcome
 
 

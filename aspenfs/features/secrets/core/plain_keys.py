@@ -22,6 +22,7 @@ from aspenfs.features.secrets.core.kv.rows import (
     SecretValue,
     Source,
     StoredFields,
+    UnlinkFields,
     guards_only,
     no_changes,
 )
@@ -34,6 +35,7 @@ from aspenfs.state_machine.symlinks import MODE, as_regular_file
 from aspenfs.state_machine.txn import holds_for
 from aspenfs.state_machine.types import (
     EQUAL,
+    GREATER,
     Compare,
     Record,
     compare_create_revision,
@@ -152,11 +154,16 @@ class PlainKeys:
         if mark := departures.mark_for(key, record):
             await self._store.txn([compare_mod_revision(key, EQUAL, record.mod_revision)], [mark])
 
-    async def delete(self, path: str) -> None:
+    async def delete(self, path: str, *, must_exist: bool = False) -> None:
+        """Deletes a key. With `must_exist`, it raises NotFound if there is none."""
+        key = _key(path)
+        exists = [compare_create_revision(key, GREATER, 0)] if must_exist else []
         retry = Retry()
         while retry.attempt():
-            with suppress(errors.Conflict):  # until its locks are reclaimed or lost
-                await self._change([delete(_key(path))], await guards_only())
+            if must_exist and self._store.get(key) is None:
+                raise errors.NotFound(path)
+            with suppress(errors.Conflict):  # the key is gone, or its locks are being reclaimed or lost
+                await self._change([delete(key)], [*exists, *await guards_only()])
                 return
 
     async def _change(
@@ -201,7 +208,7 @@ class PlainKeys:
                     return SecretsResponse(version=revision)
                 await self.write(path, _value_in(data))
             case SecretsOperation.DELETE:
-                await self.delete(path)
+                await self.delete(path, must_exist=isinstance(request.data, UnlinkFields))
         return DONE
 
     async def exists(self, path: str) -> bool:

@@ -14,7 +14,7 @@ from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation, SecretsRequest, SecretsResponse, from_root
 from aspenfs.access.core.router import Authorizer
 from aspenfs.features.secrets.core.kv.engine import METADATA_FIELDS, KvEngine, check_metadata
-from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue
+from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue, UnlinkFields
 from aspenfs.features.secrets.tree.engine_view import (
     EngineView,
     NamePager,
@@ -131,7 +131,7 @@ class VersionsView(_HistoryView):
     async def remove(self, authorizer: Authorizer, path: str) -> None:
         secret, _, number = path.rpartition("/")
         await authorizer.request(
-            SecretsOperation.UPDATE, f"{self.mount}/delete/{secret}", {"versions": [number]}
+            SecretsOperation.UPDATE, f"{self.mount}/delete/{secret}", UnlinkFields(versions=[number])
         )
 
 
@@ -168,7 +168,7 @@ class MetadataView(_HistoryView):
 
     async def remove(self, authorizer: Authorizer, path: str) -> None:
         """Permanently deletes the secret with all its versions."""
-        await authorizer.request(SecretsOperation.DELETE, f"{self.mount}/metadata/{path}")
+        await authorizer.request(SecretsOperation.DELETE, f"{self.mount}/metadata/{path}", UnlinkFields())
 
     async def _change_settings(self, authorizer: Authorizer, path: str, text: bytes) -> None:
         """Applies the JSON written to a metadata file."""

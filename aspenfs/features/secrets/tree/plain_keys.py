@@ -462,9 +462,8 @@ class PlainKeysView(EngineView, WrittenView):
         async with self._writers.changing(self.mount, key_of(path)):
             if authorizer.may(SecretsOperation.DELETE, self._policy_path(key_of(path))):
                 await self.keys.mark_departure(authorizer.identity.uid, key_of(path))
-            await authorizer.request(SecretsOperation.DELETE, self._policy_path(key_of(path)))
+            await self._writers.unlink(self.mount, key_of(path), authorizer, self._policy_path(key_of(path)))
             self._directories.note_deleted(path, self._stays)
-            self._writers.removed(self.mount, key_of(path))
 
     async def make_directory(
         self, authorizer: Authorizer, path: str, mode: int = key_modes.DIRECTORY_MODE

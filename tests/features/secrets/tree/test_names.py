@@ -3,12 +3,14 @@
 import os
 
 import pytest
+import trio
 
 from aspenfs import errors
+from aspenfs.features.secrets.tree.tree import SecretsTree
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import put
 from aspenfs.vfs.tree import SetAttr
-from tests.features.secrets.tree.user import REPLACE, as_root
+from tests.features.secrets.tree.user import AREAS, REPLACE, User, as_root
 from tests.support.secrets.memory_trail import Trail
 
 
@@ -193,5 +195,35 @@ def test_a_key_has_the_time_of_its_last_write_here_and_in_kv():
         assert (await root.stat("keys/a")).mtime_ns == 5
         await root.write("keys/a", b"2")
         assert (await root.stat("keys/a")).mtime_ns == root.api.store.get(KEYS + b"a").attributes["mtime"] > 5
+
+    as_root(main)
+
+
+@pytest.mark.parametrize(
+    ("written", "removed"),
+    [
+        *((name, name) for name in ("secret/job", "secret/job~", "flat/job", "keys/job")),
+        ("secret/job", ".versions/secret/job/1"),
+        ("secret/job", ".metadata/secret/job"),
+    ],
+)
+def test_of_two_removals_of_one_name_one_finds_it_gone(written, removed):
+    async def main(root: User) -> None:
+        async def remove(user: User) -> None:
+            try:
+                await user.unlink(removed)
+            except errors.NotFound:
+                losers.append(user)
+
+        await root.api("update", "sys/mounts/flat", {"type": "kv-v1"})
+        await root.write(written)
+        await root.write(f"{written}-other")
+        other_tree = SecretsTree(root.api.core, AREAS, root.tree.statfs, new_event=trio.Event)
+        losers = []
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(remove, root)
+            nursery.start_soon(remove, User(root.api, other_tree, 0))
+        assert len(losers) == 1
+        await root.api("delete", written.replace("secret/", "secret/data/"))  # the API still succeeds
 
     as_root(main)

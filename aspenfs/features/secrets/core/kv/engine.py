@@ -31,6 +31,7 @@ from aspenfs.features.secrets.core.kv.rows import (
     KvSettings,
     SecretMetadata,
     SecretValue,
+    UnlinkFields,
     VersionMetadata,
 )
 from aspenfs.features.secrets.core.kv.vault_metadata import read_versions
@@ -105,6 +106,7 @@ class KvEngine(FolderEngine):
             return self.versions.listed(path, data)
         if kind in ("data", "subkeys") and operation is SecretsOperation.READ:
             await self._check_not_moved(path, request)
+        is_unlink = isinstance(data, UnlinkFields)
         match kind, operation:
             case "data", SecretsOperation.READ:
                 return await self._read(path, fields.integer(data, "version"))
@@ -113,14 +115,13 @@ class KvEngine(FolderEngine):
             case "data", SecretsOperation.PATCH:
                 return await self._patch(path, _object(data, "data"), _cas(data))
             case "data", SecretsOperation.DELETE:
-                await self.versions.delete(path, cas=fields.integer(data, "cas"))
-            case "delete" | "undelete" | "destroy", SecretsOperation.CREATE | SecretsOperation.UPDATE:
-                change = {
-                    "delete": self.versions.delete,
-                    "undelete": self.versions.undelete,
-                    "destroy": self.versions.destroy,
-                }[kind]
-                await change(path, _numbers(data))
+                await self.versions.delete(path, cas=fields.integer(data, "cas"), must_exist=is_unlink)
+            case "delete", SecretsOperation.CREATE | SecretsOperation.UPDATE:
+                await self.versions.delete(path, _numbers(data), must_exist=is_unlink)
+            case "undelete", SecretsOperation.CREATE | SecretsOperation.UPDATE:
+                await self.versions.undelete(path, _numbers(data))
+            case "destroy", SecretsOperation.CREATE | SecretsOperation.UPDATE:
+                await self.versions.destroy(path, _numbers(data))
             case "subkeys", SecretsOperation.READ:
                 return await self._subkeys(path, data)
             case "import", SecretsOperation.CREATE | SecretsOperation.UPDATE:
@@ -136,7 +137,7 @@ class KvEngine(FolderEngine):
                     path, lambda metadata: _change_metadata(metadata, data, patches), create=not patches
                 )
             case "metadata", SecretsOperation.DELETE:
-                await self.versions.remove(path)
+                await self.versions.remove(path, must_exist=is_unlink)
         return DONE
 
     async def exists(self, path: str) -> bool:

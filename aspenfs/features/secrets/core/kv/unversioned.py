@@ -22,7 +22,7 @@ from aspenfs.access.core.request import (
 from aspenfs.access.core.schema import ANY, NONE, ApiRoute, Fields, RouteTable
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.kv.folders import KvFolders
-from aspenfs.features.secrets.core.kv.rows import KvSettings, StoredFields
+from aspenfs.features.secrets.core.kv.rows import KvSettings, StoredFields, UnlinkFields
 from aspenfs.features.secrets.core.kv.versions import VersionStore
 from aspenfs.seams import Clock
 
@@ -59,7 +59,7 @@ class UnversionedEngine(FolderEngine):
                     data=secret, version=version.number, lease=SecretLease(duration_s=self._ttl_s(secret))
                 )
             case SecretsOperation.DELETE:
-                await self.versions.remove(path)
+                await self.versions.remove(path, must_exist=isinstance(data, UnlinkFields))
                 return DONE
         if not data and not isinstance(data, StoredFields):  # a file may hold `{}`
             raise errors.InvalidArgument("missing data fields")
