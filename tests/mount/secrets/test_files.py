@@ -460,14 +460,14 @@ def test_editing_a_denied_secret_shows_no_copy_and_the_check_names_what_is_left(
         *("hunter2", "port=2", "open", ""),
     ], said
     assert versions(mount, "secret/denied/root") == 4
-    assert not [name for name in os.listdir(here / ".metadata/secret/denied") if name.startswith("sed")]
+    assert {*os.listdir(here / ".metadata/secret/denied")} - {"4913"} == {"open", "root", "root.bak"}
 
-    for odd in ("it's $(odd)~", "new\nline~"):
+    for odd in ("it's $(odd).bak", "new\nline.bak"):
         (here / "secret/denied" / odd).write_text("hunter2")
         (here / "secret/denied" / odd).unlink()
-    assert "secret/denied/.root.swp" in json.loads(mount.aspen("check", "--json"))["leftovers"]
+    assert f"secret/denied/{odd}" in json.loads(mount.aspen("check", "--json"))["leftovers"]
     for line in [line for line in mount.aspen("check").decode().splitlines() if "rm --all" in line]:
         words = sh(here, f"printf '%s\\0' {line}").stdout.split("\0")
         mount.aspen(*words[1:-1])
     assert "leftovers" not in json.loads(mount.aspen("check", "--json"))
-    assert not {".root.swp", "root~", odd} & {*os.listdir(here / ".metadata/secret/denied")}
+    assert odd not in os.listdir(here / ".metadata/secret/denied")

@@ -186,6 +186,19 @@ def test_a_shared_folder_can_be_written_but_only_an_administrator_erases(team):
     assert chief.api("GET", "/v1/secret/metadata/ops/db").status_code == 404
 
 
+def test_an_erasure_names_a_live_copy_and_a_deleted_one_is_for_root_alone(team):
+    for name in ("db", "db.old", "db.bak", "db.bak"):
+        team.write(f"secret/data/copied/{name}", data={"hidden-name": "b"})
+    team.mount.aspen("secrets", "rm", "secret/copied/db.bak")
+    keeper = team.person({}, "keeper")
+    team.mount.aspen("account", "admin", "keeper")
+    erased = keeper.submit(keeper.get("/secrets/secret/copied/db"), "erase").text()
+    assert ("The copy secret/copied/db.old stays" in erased, "db.bak" in erased) == (True, False)
+    assert "Undelete" not in keeper.get("/secrets/secret/copied/db.bak").text()
+    assert "hidden-name" not in keeper.get("/secrets/secret/copied/db.bak?version=1").text()
+    assert keeper.api("GET", "/v1/secret/data/copied/db.bak?version=1").status_code == 403
+
+
 def test_a_unix_account_has_one_name_among_the_readers_and_the_reads(team):
     team.write("secret/data/served", data={"a": "b"})
     team.mount.aspen("secrets", "allow", "daemon", "secret/served")

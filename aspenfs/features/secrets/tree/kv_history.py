@@ -104,6 +104,8 @@ class VersionsView(_HistoryView):
         def may_read(path: str) -> bool:
             return authorizer.may(SecretsOperation.READ, from_root(self.mount, path))
 
+        if await self.versions.is_for_root(secret, number, authorizer.identity):
+            return True
         return await self.versions.is_withheld(secret, number, may_read)
 
     async def names(self, authorizer: Authorizer, path: str) -> NamePager:

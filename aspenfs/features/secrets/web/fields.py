@@ -30,11 +30,17 @@ class FieldsPage:
         self._number = number(visit.query, "version", 0) if place.has_versions else 0
         self._asked = {"version": self._number} if self._number else {}
         self._may_read = False
+        self._is_for_root = False
+        self._live_copies: list[str] = []  # that have stayed after its erasure
         self._found: SecretVersion | None = None
 
     async def answer(self) -> WebPage | Response:
         self._found = await self._place.look(self._number)
         self._may_read = await self._place.may_read_version(self._number)
+        if self._found is not None:
+            self._is_for_root = await self._place.is_for_root(self._found.number)
+        elif self._visit.query.get("done") == "erased":
+            self._live_copies = await self._place.live_copies()
         try:
             if self._visit.is_post:
                 return await self._act()
@@ -64,7 +70,8 @@ class FieldsPage:
             "may_write": is_newest and place.may_write(version),
             "may_delete": is_newest and place.may(SecretsOperation.DELETE),
             "may_erase": is_newest and place.has_versions and place.may(SecretsOperation.DELETE, "metadata"),
-            "may_undelete": place.may(SecretsOperation.UPDATE, "undelete"),
+            "may_undelete": place.may(SecretsOperation.UPDATE, "undelete") and not self._is_for_root,
+            "live_copies": self._live_copies,
         }
         status = 200 if version or values["may_write"] or "done" in visit.query else 404
         script = copying.SCRIPT if values["seen"] else ""

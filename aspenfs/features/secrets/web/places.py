@@ -13,6 +13,7 @@ from aspenfs.access.core.request import JSON, ExactPath, SecretsEngine, SecretsO
 from aspenfs.access.core.router import Authorizer
 from aspenfs.access.core.writers import token_writer
 from aspenfs.control.key_record import describe_key
+from aspenfs.features.secrets.core.kv.copies import is_copy_of
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.rows import METADATA, RAW, SecretValue, check_path
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
@@ -73,7 +74,21 @@ class SecretPlace:
 
         if not self.may(SecretsOperation.READ, data={"version": number} if number else {}):
             return False
+        if number and await self.is_for_root(number):
+            return False
         return not await self.versions.is_withheld(self.name, number, may_read)
+
+    async def is_for_root(self, number: int) -> bool:
+        return await self.versions.is_for_root(self.name, number, self.authorizer.identity)
+
+    async def live_copies(self) -> list[str]:
+        """Returns the paths of the editors' copies beside this secret, if the visitor may list them."""
+        folder, slash, _ = self.name.rpartition("/")
+        if not self.authorizer.may(SecretsOperation.LIST, self.listing(folder)):
+            return []
+        beside = (folder + slash + name for name in self.versions.storage.names(METADATA + folder + slash))
+        copies = [name for name in beside if is_copy_of(name, self.name)]
+        return [self.top + name for name in copies if await self.folders.is_live(name)]
 
     async def request(self, operation: SecretsOperation, kind: str, /, **data: Any) -> Any:
         return (await self.authorizer.request(operation, self.path(self.name, kind), data)).data

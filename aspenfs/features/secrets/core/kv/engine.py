@@ -25,6 +25,7 @@ from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.errors import Reason
 from aspenfs.features.secrets.core.kv.acts import as_in_vault
+from aspenfs.features.secrets.core.kv.copies import is_scratch_name
 from aspenfs.features.secrets.core.kv.folders import KvFolders
 from aspenfs.features.secrets.core.kv.imports import import_secret
 from aspenfs.features.secrets.core.kv.rows import (
@@ -105,7 +106,7 @@ class KvEngine(FolderEngine):
         if kind == "metadata" and operation is SecretsOperation.LIST:
             return self.versions.listed(path, data)
         if kind in ("data", "subkeys") and operation is SecretsOperation.READ:
-            await self._check_not_moved(path, request)
+            await self._check_earlier_version(path, request)
         is_unlink = isinstance(data, UnlinkFields)
         match kind, operation:
             case "data", SecretsOperation.READ:
@@ -114,11 +115,14 @@ class KvEngine(FolderEngine):
                 return await self._write(path, data)
             case "data", SecretsOperation.PATCH:
                 return await self._patch(path, _object(data, "data"), _cas(data))
+            case "data", SecretsOperation.DELETE if is_unlink and is_scratch_name(path):
+                await self.versions.remove(path, must_be_live=True)
             case "data", SecretsOperation.DELETE:
                 await self.versions.delete(path, cas=fields.integer(data, "cas"), must_exist=is_unlink)
             case "delete", SecretsOperation.CREATE | SecretsOperation.UPDATE:
                 await self.versions.delete(path, _numbers(data), must_exist=is_unlink)
             case "undelete", SecretsOperation.CREATE | SecretsOperation.UPDATE:
+                await self._check_not_for_root(path, min(_numbers(data)), request.caller)
                 await self.versions.undelete(path, _numbers(data))
             case "destroy", SecretsOperation.CREATE | SecretsOperation.UPDATE:
                 await self.versions.destroy(path, _numbers(data))
@@ -160,8 +164,10 @@ class KvEngine(FolderEngine):
         await self.versions.configure(_settings(data, settings))
         return DONE
 
-    async def _check_not_moved(self, path: str, request: SecretsRequest) -> None:
-        """Raises AccessDenied for a version from before a move to a name that the caller may not read."""
+    async def _check_earlier_version(self, path: str, request: SecretsRequest) -> None:
+        """Raises AccessDenied for a version from before a move to a name that the caller may not read, and
+        for one of a deleted copy.
+        """
         number = fields.integer(request.data, "version")
         may_read = request.may_read
         if not number or may_read is None:  # the newest version, or a read by the daemon itself
@@ -170,6 +176,14 @@ class KvEngine(FolderEngine):
             raise errors.AccessDenied(
                 f"permission denied: the secret was moved after version {number}, "
                 "which therefore also needs the right to read it under its new name"
+            )
+        await self._check_not_for_root(path, number, request.caller)
+
+    async def _check_not_for_root(self, path: str, number: int, caller: CallerIdentity) -> None:
+        if await self.versions.is_for_root(path, number, caller):
+            raise errors.AccessDenied(
+                f"permission denied: {path} is a deleted copy of another secret, "
+                "so only root can read or undelete it"
             )
 
     async def _read(self, path: str, number: int) -> SecretsResponse:

@@ -68,6 +68,9 @@ class Saves:
                 return int(expiry_ns)
         return newest.deletion_ns
 
+    async def is_set_aside(self, path: str, newest: VersionMetadata) -> bool:
+        return await self.deletion_ns(path, newest) != newest.deletion_ns
+
     async def _has(
         self, path: str, metadata: SecretMetadata, value: SecretValue, may_read: Callable[[], bool]
     ) -> bool:
