@@ -125,18 +125,38 @@ def test_a_slip_fails_its_command_and_the_way_that_the_log_names_stores_it(
     assert file.read_text() == f"{BROKEN}\n"
 
 
+@pytest.mark.parametrize(
+    "script",
+    [
+        "sed -i.bak 's/}/,}/' db",
+        'mv db db~; echo "$BROKEN" > db',
+        "vim -u NONE -i NONE -N -n -es -c 'set backupskip= backupdir=. backupcopy=no' -c 's/}/,}/' -c wq db",
+    ],
+)
+def test_a_refusal_brings_back_a_secret_that_was_set_aside_with_its_versions(aspen, file, script):
+    history = f"secrets history '{file}'"
+    before = aspen(history)
+    assert shell(file, script).returncode
+    assert (password(file), aspen(history)) == ("old", before)
+
+
 @pytest.mark.parametrize("program", ["mv", "install"])
-def test_a_slip_fails_a_program_that_first_removes_the_secret(file, tmp_path, program):
+def test_a_file_that_is_created_after_a_removal_stores_a_slip(node, aspen, file, tmp_path, program):
     edit = tmp_path / "edit"
     edit.write_text(BROKEN)
-    for _ in range(2):
-        assert shell(file, f"{program} {edit} db").returncode
-        assert not file.exists()
-        assert not shell(file, "echo x > other; rm other").returncode
-    edit.write_text(edit.read_text().replace(",}", "}"))
     assert not shell(file, f"{program} {edit} db").returncode
-    assert password(file) == "hush"
+    assert file.read_text() == BROKEN
+    (rollback,) = re.findall(r"WARNING.* has lost its fields .* run: aspen (.*)", node.new_log())
+    aspen(rollback)
+    assert password(file) == "old"
     assert not shell(file, 'echo x > db; echo "$BROKEN" > db').returncode  # as the manual advises
+
+
+@pytest.mark.parametrize("name", ["#db#", "db.bak", ".db.swp"])
+def test_a_copy_takes_any_text_without_a_warning(node, file, name):
+    script = f"""cp db '{name}'; echo "$BROKEN" > '{name}'; cp db '{name}'; sed -i 's/}}/,}}/' '{name}'"""
+    assert not shell(file, script).returncode
+    assert "WARNING" not in node.new_log()
 
 
 def test_a_refusal_confirms_no_field_to_a_writer_who_may_not_read(aspen, file):

@@ -1,10 +1,12 @@
 """Which saves use up a version, and what they leave of the version before."""
 
 import os
+from unittest.mock import Mock
 
 import pytest
 
 from aspenfs import errors
+from aspenfs.features.secrets.core.kv import json_text
 from tests.features.secrets.tree.user import User, as_root
 
 
@@ -80,3 +82,22 @@ def test_an_earlier_truncation_yields_to_a_save_of_the_same_content() -> None:
         assert (await root.read("secret/db"), len(await versions(root))) == (b"same", 1)
 
     as_root(main)
+
+
+def test_a_slip_at_the_end_of_a_long_text_is_refused_after_parsing_it_only_a_few_times(monkeypatch) -> None:
+    async def main(root: User) -> None:
+        await overwrite(root, b'{"password": "old"}')
+        file = await root.open("secret/db", os.O_WRONLY | os.O_TRUNC)
+        starts = range(0, len(text), 4096)
+        for start in starts[:-1]:
+            await file.write(start, text[start : start + 4096])
+        with pytest.raises(errors.InvalidArgument):
+            await file.write(starts[-1], text[starts[-1] :])
+        await file.release()
+        assert await root.read("secret/db.d/password") == b"old"
+
+    text = b"{" + b"".join(b'"name %d": "value",\n' % number for number in range(35_000)) + b"}\n"
+    parse = Mock(wraps=json_text.can_be_completed)
+    monkeypatch.setattr(json_text, "can_be_completed", parse)
+    as_root(main)
+    assert sum(len(call.args[0]) for call in parse.call_args_list) < 3 * len(text)

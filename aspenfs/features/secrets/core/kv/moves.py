@@ -114,7 +114,11 @@ class Moves:
 
     def erasure(self, path: str) -> dict[str, None]:
         """Returns the changes that go with the permanent removal of a secret."""
-        return {row: None for row in (DESTINATIONS + path, ORIGINS + path, COPIES + path) if self._storage.stat(row)}
+        return {
+            row: None
+            for row in (DESTINATIONS + path, ORIGINS + path, COPIES + path)
+            if self._storage.stat(row)
+        }
 
 
 class _JsonRows:

@@ -1,8 +1,9 @@
 """What a save through the mount does with the version before it.
 
 An editor may rename a secret to its backup, which deletes the newest version, and then write the name anew.
-That version is *set aside*, and the save undeletes it. A save of the same content keeps the version, and adds
-none. Older releases ignore the row of a version that is set aside, so it names the deletion that it is about.
+That version is *set aside*, and the save undeletes it, even if it is refused (`tree/lost_fields.py`). A save
+of the same content keeps the version, and adds none. Older releases ignore the row of a version that is set
+aside, so it names the deletion that it is about.
 """
 
 import json
@@ -47,24 +48,31 @@ class Saves:
         self._hashes.keep(path, (stamp, hash(value.content)))
 
     async def predecessor(
-        self, path: str, metadata: SecretMetadata | None, value: SecretValue, may_read: Callable[[], bool]
+        self,
+        path: str,
+        metadata: SecretMetadata | None,
+        value: SecretValue,
+        may_read: Callable[[], bool],
+        *,
+        is_return: bool,
     ) -> Predecessor | None:
         """Returns the newest version as the save of `value` finds it, or None if there is no version.
 
         A writer who may not read must not learn that a guess was right, so its content never counts as the
-        same.
+        same. `is_return` means that the backup of this very version is being renamed back.
         """
         if metadata is None or (newest := metadata.versions.get(metadata.current)) is None:
             return None
-        deletion_ns = await self.deletion_ns(path, newest)
+        deletion_ns = await self.deletion_ns(path, newest, is_return=is_return)
         is_same = not deletion_ns and await self._has(path, metadata, value, may_read)
         return Predecessor(newest, deletion_ns, is_same)
 
-    async def deletion_ns(self, path: str, newest: VersionMetadata) -> int:
+    async def deletion_ns(self, path: str, newest: VersionMetadata, *, is_return: bool = False) -> int:
         """Returns the time of the newest version's deletion, as it would be had no editor set it aside."""
         if newest.deletion_ns and (row := await self._storage.get(SET_ASIDE + path)):
             renamed_ns, expiry_ns = json.loads(row.value)
-            if renamed_ns == newest.deletion_ns:
+            # After a refusal, Vim removes the undeleted secret just before it renames its backup back.
+            if renamed_ns == newest.deletion_ns or is_return:
                 return int(expiry_ns)
         return newest.deletion_ns
 
