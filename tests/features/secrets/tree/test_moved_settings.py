@@ -1,5 +1,7 @@
 """A secret's expiry and custom metadata go along with it, or its move is refused."""
 
+import itertools
+
 import pytest
 
 from aspenfs import errors
@@ -20,15 +22,17 @@ async def settings_of(root: User, name: str) -> dict:
     return {field: metadata[field] for field in NO_SETTINGS}
 
 
+@pytest.mark.parametrize("way", ["old new", "old old.bak new"])
 @pytest.mark.parametrize("target_was_removed", [False, True])
-def test_a_moved_secret_has_its_settings_and_expires_at_the_same_time(target_was_removed) -> None:
+def test_a_moved_secret_has_its_settings_and_expires_at_the_same_time(target_was_removed, way) -> None:
     async def main(root: User) -> None:
         if target_was_removed:
             await root.write("secret/new")
             await root.unlink("secret/new")
         await write(root, "old", EXPIRY | OWNER)
         root.api.core.clock.advance_ms(3_500_000)
-        await root.rename("secret/old", "secret/new")
+        for source, target in itertools.pairwise(way.split()):
+            await root.rename(f"secret/{source}", f"secret/{target}")
         assert (await root.read("secret/new"), await settings_of(root, "new")) == (b"old", EXPIRY | OWNER)
         root.api.core.clock.advance_ms(101_000)
         with pytest.raises(errors.NotFound):
