@@ -9,7 +9,8 @@ from aspenfs.cli.mount_advice import mount_line
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures
 from aspenfs.console.properties import Property, declare
-from aspenfs.daemon import waiting_record
+from aspenfs.daemon.unsaved_folder import UnsavedFolder, folder_of, target_of
+from aspenfs.daemon.waiting_record import FileList, printable
 
 
 @declare(Property.DESTRUCTIVE)
@@ -37,8 +38,8 @@ def stop(settings: GlobalOptions) -> None:
             f"the daemon did not stop cleanly, so unsynced writes may be lost: {cause}",
             advice=f"see {directory.log}; {again}",
         )
-    if (waiting := waiting_record.read(directory.path)) is not None:
-        click.echo(
-            f"warning: there was no quorum, so these files may lack their last writes: {waiting}", err=True
-        )
+    folder = UnsavedFolder(folder_of(directory.path))
+    if targets := sorted({printable(target_of(file.stem)) for file in folder.scan()}):
+        cause = f"writes to these files were not stored, and are kept in {folder.path}: {FileList(targets)}"
+        click.echo(f"warning: {cause}", err=True)
     click.echo(f"this member has stopped; {again}")

@@ -17,6 +17,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.errors import Reason
 from aspenfs.host.callers import Search
+from aspenfs.patience import Saving
 from aspenfs.vfs.records import LineRecord
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.vfs.values.failures import CUT_LINE
@@ -66,7 +67,8 @@ class LastLines:
         """Writes to the file, and records the writer if a line stays unfinished."""
         if file.needs_space and not file.has_begun_line and b"\n" not in data:
             try:
-                await self._values.shared.check_store()  # only write(2) can tell a shell
+                with Saving():
+                    await self._values.shared.check_store()  # only write(2) can tell a shell
             except errors.AspenError as error:
                 file.refuse_line(error)
                 raise

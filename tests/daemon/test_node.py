@@ -70,6 +70,7 @@ async def test_a_failed_handover_fails_the_end_only_if_a_sync_failed(
 ) -> None:
     step_down = AsyncMock(side_effect=[errors.NoQuorum(), errors.SyncFailed("lost")])
     node = Mock(trees=AsyncMock(), chunks=AsyncMock(), cluster=Mock(members=Mock(step_down=step_down)))
+    node._waiting_writes = AsyncMock()
     await Node._finish(node, hands_over=False)
     assert "another node becomes the leader" in caplog.text
     with pytest.raises(errors.SyncFailed):

@@ -6,11 +6,12 @@ from contextlib import closing
 import pytest
 
 from aspenfs.daemon import waiting_record
+from aspenfs.daemon.unsaved_folder import folder_of
 from aspenfs.features.client_mounts.service import link
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.evaluating import Caller
-from tests.support.mount.jobs import PROGRAMS, Jobs, cause_of
+from tests.support.mount.jobs import OUTPUT, PROGRAMS, Jobs, cause_of, kept_on
 from tests.support.sizes import long_only
 from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
@@ -41,7 +42,7 @@ def host(member, request):
 
 def test_the_status_and_a_refused_restart_name_the_waiting_files_and_so_does_the_next_start(member, host):
     paths = ["files/cut", "kv/cut", "secrets/secret/cut", "secrets/secret/examined"]
-    jobs = Jobs(host, dict.fromkeys(paths, "python") | {paths[-1]: "late_node"})
+    jobs = Jobs(host, dict.fromkeys(paths, "shell") | {paths[-1]: "late_node"})
     member.pause()
     jobs.go_on()
     assert wait_for(lambda: cause_of(host, "writes_waiting").endswith(", ".join(paths)))
@@ -56,21 +57,25 @@ def test_the_status_and_a_refused_restart_name_the_waiting_files_and_so_does_the
     member.resume()
     host.start()
     assert cause_of(host, "writes_lost").endswith(", ".join(paths))
+    kept = kept_on(host)
+    assert kept.pop("kv/cut.from-0") == OUTPUT
+    assert kept.pop("files/cut.from-2") == OUTPUT.removeprefix("0\n")
+    assert kept == {f"{path}.incomplete": "" for path in paths[2:]}
 
 
-def test_the_next_start_logs_each_of_many_files_that_were_waiting(member, host):
+def test_a_killed_host_has_kept_each_of_many_files_that_were_waiting(member, host):
     many = Caller(host.mountpoint / "files", DEADLINE_S)
     host.left.append(many.process)
     many.prepare("import threading", "files = [open(f'lost{n}', O_WRONLY | O_CREAT) for n in range(120)]")
     member.pause()
     many.prepare("for f in files: threading.Thread(target=put, args=[f]).start()")
     assert wait_for(lambda: (waiting := waiting_record.read(host.state)) and waiting.total == 120)
+    assert wait_for(lambda: len(list(folder_of(host.state).glob("*/*.from-0"))) == 120)
     host.kill()
     member.resume()
     host.start()
-    assert cause_of(host, "writes_lost").endswith("and 100 more, which daemon.log names")
-    log = (host.state / "daemon.log").read_text()
-    assert [n for n in range(120) if f"'files/lost{n}'" not in log] == []
+    assert cause_of(host, "writes_lost").endswith("and 100 more")
+    assert kept_on(host) == {f"files/lost{n}.from-0": "new" for n in range(120)}
 
 
 @long_only

@@ -241,6 +241,15 @@ class ModelCallers(callers.Callers):
         found = self._find(thread)
         return found and callers.Process(b"model", found.pid, found.parent, is_exiting=found.is_exiting)
 
+    def process_group(self, thread: int) -> int:
+        return thread if self._find(thread) else 0
+
+    def is_contained(self, thread: int) -> bool | None:
+        return self._find(thread) and False
+
+    def has_ended(self, pid: int) -> bool:
+        return self._find(pid) is None
+
     def is_thread_of(self, thread: int, pid: int) -> bool | None:
         return thread == pid if thread else None
 

@@ -7,7 +7,9 @@ mount has saved all that write(2) had accepted.
 import subprocess
 from pathlib import Path
 from typing import Final
+from urllib.parse import unquote
 
+from aspenfs.daemon.unsaved_folder import folder_of
 from tests.support.mount.clusters import Node
 from tests.support.waiting import DEADLINE_S
 
@@ -28,6 +30,15 @@ PROGRAMS: Final = {
 def cause_of(node: Node, name: str) -> str:
     """Returns the cause of a condition in a node's status, or ""."""
     return "".join(one["cause"] for one in node.call("status")["conditions"] if one["name"] == name)
+
+
+def kept_on(node: Node) -> dict[str, str]:
+    """Maps the target of each file that a node has kept, with the file's ending, to its content."""
+    kept = dict[str, str]()
+    for path in sorted(folder_of(node.state).glob("*/*")):
+        name = unquote(path.name.partition("Z-")[2])
+        kept[name] = kept.get(name, "") + path.read_text()
+    return kept
 
 
 class Jobs:

@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs.features.client_mounts.tree.link import RemoteCall
+from aspenfs.vfs.locks.check import LOCK_CHECK, LockCheck
+from aspenfs.vfs.tree import UnsavedWrite
 
 _CALL_BYTES: Final = 1024  # a kept write takes this much memory besides its data
 
@@ -30,6 +32,7 @@ class KeptWrites:
         # Maps a write's order to its call and the bytes appended before it, until it is committed or given
         # up.
         self.calls: dict[int, tuple[RemoteCall, int]] = {}
+        self._checks: dict[int, LockCheck] = {}  # the check of each of those writes, by its order
         # Maps a ctime to the state that it names. `before` and `writing` add entries, which displace the
         # oldest ones.
         self._states: dict[int, _State] = {}
@@ -41,6 +44,8 @@ class KeptWrites:
         self._only_appends = True
 
     def add(self, call: RemoteCall) -> None:
+        """Keeps the write that the current task has just started."""
+        self._checks[call.order] = LOCK_CHECK.get()
         data = call.arguments.data
         appends = call.arguments.appends
         self.calls[call.order] = call, self._appended
@@ -54,7 +59,12 @@ class KeptWrites:
         self._last_dropped = max(self._last_dropped, order)
         self._only_appends &= has_landed
         if order in self.calls:
+            del self._checks[order]
             self._count(-len(self.calls.pop(order)[0].arguments.data) - _CALL_BYTES)
+
+    def as_unsaved(self, call: RemoteCall) -> UnsavedWrite:
+        offset = None if call.arguments.appends else call.arguments.offset
+        return UnsavedWrite.of(self._checks[call.order], offset, call.arguments.data)
 
     def before(self, order: int, ctime: int, size: int) -> None:
         """Records the state of the file after all writes before `order`."""

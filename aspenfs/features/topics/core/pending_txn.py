@@ -70,6 +70,7 @@ class PendingTxn:
         self.now_ms: int = max(now_ms, written_ms)
         self.chunks: dict[bytes, int] = defaultdict(int)  # changes of their reference counts
         self._relied_on = {rows.CLOCK: clock.mod_revision if clock else 0}  # the revisions to compare, by key
+        self.fences: dict[Compare, None] = {}  # the further compares of `requests.publish_fenced`
         self._read: dict[bytes, bytes | None] = {}  # the stored value of each row that was touched
         self._rows: dict[bytes, bytes | TopicState | ConsumerGroup | None] = {}  # their values now
         self._changed_keys: set[bytes] = set()  # that `set` was called with
@@ -214,7 +215,7 @@ class PendingTxn:
                 operations.append(delete(key) if value is None else put(key, value))
         operations += self._segments()
         compares = [compare_mod_revision(key, EQUAL, revision) for key, revision in self._relied_on.items()]
-        return compares, operations + self._ranges
+        return [*compares, *self.fences], operations + self._ranges
 
     def _set_group_side_rows(self) -> None:
         """Updates the rows that have the further fields of each touched group, or deletes them with it."""

@@ -1,0 +1,283 @@
+"""Collects the written bytes that cannot be stored, so that the daemon keeps them on its own disk.
+
+Shells and Node ignore a failed write, and exit(2) ignores a failed close. So these bytes are *kept*:
+
+- those that write(2) has accepted, if their tree gives them up later;
+- those that a lost lock refuses, or that fail after they have waited in an outage;
+- those that have waited, and then land in a file that has lost its name meanwhile.
+
+The bytes that are still waiting get a *copy*, which goes when they are stored or kept. If the daemon ends
+first, the copy stays, and so becomes a kept file. A secret gets such a file too, but never its text.
+
+This module only decides. `daemon/unsaved_folder.py` writes the files.
+"""
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.limits import CHUNK_BYTES_MAX, UNSAVED_BYTES_MAX
+from aspenfs.lru import Lru
+from aspenfs.patience import SAVING
+from aspenfs.vfs.handles import NO_USER, Handle
+from aspenfs.vfs.inodes import MountInodes
+from aspenfs.vfs.locks.check import LockCheck
+from aspenfs.vfs.locks.jobs import JobCheck
+from aspenfs.vfs.tasks import Tasks
+from aspenfs.vfs.tree import UnsavedWrite
+
+_CONTINUED_MAX: Final = 1024  # so many kept files can get further bytes; later ones of the others begin anew
+_POLL_S: Final = 0.05
+
+type _CopyKey = tuple[int, int, bool]  # an inode, a user, and `UnsavedFile.is_inheritable`
+
+
+@dataclass(eq=False, slots=True, weakref_slot=True)
+class UnsavedFile:
+    """One user's unsaved bytes of one file, in the order of their writes."""
+
+    handle: Handle  # the bytes were last written through it, and belong to its user
+    start: int | None  # the offset of the first byte, or None for appends
+    next_offset: int | None  # a write that continues them has this offset
+    is_incomplete: bool = False  # bytes are missing, or do not follow each other in the file
+    pending: list[bytes] = field(default_factory=list)  # the disk lacks these bytes so far
+    last_check: LockCheck | None = None  # it identifies the last write
+    last_refused: bytes = b""  # the bytes of that write, if it has failed
+    is_copy: bool = False
+    is_inheritable: bool = False  # it is a copy of bytes that the daemon's successor would get too
+    is_obsolete: bool = False  # it is a copy that must be removed
+
+    def take_pending(self) -> list[bytes]:
+        parts = self.pending
+        self.pending = []
+        return parts
+
+
+def _handle_of(write: UnsavedWrite) -> Handle | None:
+    """Returns the open file of a write. A client's write at its member has none, nor has a mapped page."""
+    return write.check.handle if isinstance(write.check, JobCheck) else None
+
+
+def _is_secret(handle: Handle) -> bool:
+    return handle.tree.has_values and not handle.tree.has_keys
+
+
+class UnsavedWrites:
+    """The unsaved bytes of one mount. The daemon sets `on_change`, and then calls `take_changes`."""
+
+    def __init__(self, inodes: MountInodes, tasks: Tasks) -> None:
+        self._inodes = inodes
+        self._tasks = tasks
+        self.on_change: Callable[[], None] = lambda: None
+        self.keeps_writes = False  # writes wait through an outage, so one that times out was not meant to
+        # Maps the id of a WRITE to its bytes, from its start until its handler has an outcome.
+        self.running: dict[int, UnsavedWrite] = {}
+        # Holds the handles whose writes wait in an outage or were kept, until they are stored or it is
+        # released. Any failure of their writes is kept.
+        self.troubled_handles: dict[int, None] = inodes.table("unsaved.handles")
+        # Maps an inode and a user to the kept file that gets their next bytes.
+        self._kept: Lru[tuple[int, int], UnsavedFile] = Lru(_CONTINUED_MAX)
+        # Has each copy from `copy_waiting` until its writes are stored or kept.
+        self.copies: dict[_CopyKey, UnsavedFile] = {}
+        self._changed: dict[
+            UnsavedFile, None
+        ] = {}  # these differ from the disk, in the order of their changes
+        self._pending_bytes = 0
+        inodes.keep_unsaved = self.keep
+
+    def take_changes(self) -> list[UnsavedFile]:
+        """Returns the files that have changed since the last call."""
+        changed = list(self._changed)
+        self._changed.clear()
+        self._pending_bytes = 0
+        return changed
+
+    def _note_change(self, file: UnsavedFile) -> None:
+        self._changed[file] = None
+        self.on_change()
+
+    def _extend(self, file: UnsavedFile, write: UnsavedWrite, skipped_bytes: int = 0) -> None:
+        """Adds a write to a file, except its first `skipped_bytes`."""
+        has_room = self._pending_bytes + write.length <= UNSAVED_BYTES_MAX  # the disk may hang
+        data = write.read() if has_room and not _is_secret(file.handle) else b""
+        if len(data) < write.length or write.offset != file.next_offset or _is_secret(file.handle):
+            file.is_incomplete = True
+        file.pending.append(data[skipped_bytes:])
+        self._pending_bytes += len(data)
+        file.next_offset = None if write.offset is None else write.offset + write.length
+        file.last_check = write.check
+        file.last_refused = b""
+
+    # --- bytes that are not stored ---
+
+    def keep(self, write: UnsavedWrite, error: errors.AspenError | None = None) -> None:
+        """Implements `Mount.keep_unsaved`."""
+        handle = _handle_of(write)
+        if handle is not None and (error is None or self._is_kept_after(error, handle)):
+            self._extend(self._kept_file(handle, write.offset), write)
+
+    def _is_kept_after(self, error: errors.AspenError, handle: Handle) -> bool:
+        """Whether an error comes of a lost lock or an outage, unlike a value that is too large, say."""
+        if isinstance(error, errors.LockLost) or handle.target.handle in self.troubled_handles:
+            return True
+        return self.keeps_writes and isinstance(error, errors.ClusterError)
+
+    def _kept_file(self, handle: Handle, offset: int | None) -> UnsavedFile:
+        """Returns the file for the next bytes of a handle, which take the place of its copies."""
+        key = handle.inode, handle.uid
+        file = self._kept.get(key)
+        if file is None or (file.handle is not handle and file.next_offset != offset):
+            file = self._kept.keep(key, UnsavedFile(handle, offset, offset))
+        if file.handle is not handle:
+            file.handle = handle
+            file.last_refused = b""
+        self._note_trouble(handle)
+        self._note_change(file)
+        for is_inheritable in (False, True):
+            self._end_copy((*key, is_inheritable))
+        return file
+
+    def _note_trouble(self, handle: Handle) -> None:
+        if (fh := handle.target.handle) in self._inodes.handles:
+            self.troubled_handles.setdefault(fh, None)
+
+    async def keep_refused(self, write: UnsavedWrite, error: errors.AspenError, *, may_go_on: bool) -> None:
+        """Keeps the bytes of a WRITE that has failed, after those that its handle has written before.
+
+        `may_go_on` means that the WRITE succeeds all the same, so that the program's offset advances.
+        """
+        handle = _handle_of(write)
+        if handle is None or not self._is_kept_after(error, handle):
+            return
+        while self._has_earlier_writes(handle) and SAVING.get().lasts():
+            await self._tasks.wait(self._tasks.event(), _POLL_S)
+        file = self._kept_file(handle, write.offset)
+        if file.last_check is write.check:  # its tree has given it up already, as with `-o sync`
+            return
+        data = write.read()
+        # Python writes its buffer again after a failure, with whatever the program has added since.
+        repeated_bytes = len(file.last_refused) if data.startswith(file.last_refused) else 0
+        self._extend(file, write, repeated_bytes)
+        if not may_go_on:
+            file.next_offset = write.offset
+            file.last_refused = data
+        if write.length >= CHUNK_BYTES_MAX:  # the kernel never sends the rest of a longer write(2)
+            file.is_incomplete = True
+
+    @staticmethod
+    def _has_earlier_writes(handle: Handle) -> bool:
+        """Whether the tree has yet to store or give up a handle's writes. A draft fails with its write."""
+        writes = () if handle.tree.has_values else handle.target.unsaved_writes()
+        return any(_handle_of(write) is handle for write in writes)
+
+    def note_released(self, fh: int) -> None:
+        if fh in self.troubled_handles:
+            del self.troubled_handles[fh]
+
+    # --- bytes that wait ---
+
+    def _waiting_writes(self, handle: Handle) -> dict[_CopyKey, list[UnsavedWrite]]:
+        """Returns the unsaved writes to a handle's file, by the key of their copy."""
+        accepted = handle.target.unsaved_writes()
+        # A successor inherits drafts, and repeats each WRITE that has no reply.
+        writes = [(write, handle.tree.has_values) for write in accepted]
+        for write in self.running.values():
+            writer = _handle_of(write)
+            if (
+                writer
+                and writer.inode == handle.inode
+                and not any(it.check is write.check for it in accepted)
+            ):
+                writes.append((write, True))
+        writes_by_key = dict[_CopyKey, list[UnsavedWrite]]()
+        for write, is_inheritable in writes:
+            if writer := _handle_of(write):
+                writes_by_key.setdefault((writer.inode, writer.uid, is_inheritable), []).append(write)
+        return writes_by_key
+
+    async def copy_waiting(self, handles: Iterable[Handle]) -> None:
+        """Brings the copies of these open files up to date, in an outage."""
+        for handle in handles:
+            writes_by_key = self._waiting_writes(handle)
+            for key, writes in writes_by_key.items():
+                await self._copy(key, writes)
+            key = handle.inode, handle.uid, True
+            if writes_by_key and key not in writes_by_key:
+                self._end_copy(key)
+            elif not writes_by_key and key not in self.copies and handle.uid != NO_USER:
+                # Its program waits before its first write, and discards its output if the mount ends.
+                self._begin_copy(key, UnsavedFile(handle, None, None, is_incomplete=True))
+
+    async def _copy(self, key: _CopyKey, writes: list[UnsavedWrite]) -> None:
+        former = self.copies.get(key)
+        if former is not None and former.last_check is writes[-1].check:
+            return
+        handle = _handle_of(writes[-1])
+        assert handle is not None  # only such writes have a key
+        copy = UnsavedFile(handle, writes[0].offset, writes[0].offset)
+        for write in writes:
+            self._extend(copy, write)
+            if write.length >= CHUNK_BYTES_MAX // 4:  # its bytes were read from a chunk on the disk
+                await self._tasks.pause()
+        self._begin_copy(key, copy)
+
+    def _begin_copy(self, key: _CopyKey, copy: UnsavedFile) -> None:
+        copy.is_copy = True
+        copy.is_inheritable = key[2]
+        self._note_trouble(copy.handle)
+        self._note_change(copy)  # it reaches the disk before the former one goes
+        self._end_copy(key)
+        self.copies[key] = copy
+
+    def _end_copy(self, key: _CopyKey) -> None:
+        if (copy := self.copies.pop(key, None)) is not None:
+            copy.is_obsolete = True
+            self._note_change(copy)
+
+    async def settle(self, inode: int | None = None, *, may_ask: bool = True) -> None:
+        """Ends the copies whose writes wait no more, of one inode or of all.
+
+        Another host may have removed the file during the outage, as logrotate does after it has compressed
+        a log. Then the writes have landed in a file without a name, and their copy is kept. Only a caller
+        that has a quorum `may_ask` the tree for that.
+        """
+        for key, copy in list(self.copies.items()):
+            handle = copy.handle
+            if inode not in (None, handle.inode) or self._is_waiting(copy):
+                continue
+            is_lost = may_ask and copy.last_check is not None and await self._has_lost_name(handle)
+            if self.copies.get(key) is not copy:  # another call has settled it meanwhile
+                continue
+            if is_lost:
+                del self.copies[key]
+                copy.is_copy = copy.is_inheritable = False
+                self._note_change(copy)
+                continue
+            self._end_copy(key)
+            if may_ask and not any(other.handle is handle for other in self.copies.values()):
+                self.note_released(handle.target.handle)
+
+    def _is_waiting(self, copy: UnsavedFile) -> bool:
+        handle = copy.handle
+        if copy.last_check is None:  # it has no bytes
+            return handle.target.has_unsaved_data or self._inodes.coherence.inodes.has_getattr(handle.inode)
+        writes = self._waiting_writes(handle).values()
+        return any(write.check is copy.last_check for same_key in writes for write in same_key)
+
+    async def _has_lost_name(self, handle: Handle) -> bool:
+        tree, ino = self._inodes.locate(handle.inode)
+        # The inode of a secret stands for a path, and a tree may have forgotten that of a released file.
+        if _is_secret(handle) or handle.target.handle not in self._inodes.handles:
+            return False
+        with suppress(errors.ClusterError, errors.StorageError):  # they do not show that
+            try:
+                return not (await tree.getattr(ino)).nlink
+            except errors.NotFound, errors.Stale:
+                return True
+        return False
+
+    def take_over(self) -> None:
+        for fh in self.troubled_handles.keys() - self._inodes.handles.keys():
+            self.note_released(fh)
