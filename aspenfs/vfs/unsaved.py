@@ -26,7 +26,7 @@ from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.locks.check import LockCheck
 from aspenfs.vfs.locks.jobs import JobCheck
 from aspenfs.vfs.tasks import Tasks
-from aspenfs.vfs.tree import UnsavedWrite
+from aspenfs.vfs.writes import UnsavedWrite
 
 _CONTINUED_MAX: Final = 1024  # so many kept files can get further bytes; later ones of the others begin anew
 _POLL_S: Final = 0.05

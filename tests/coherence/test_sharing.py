@@ -15,7 +15,8 @@ from aspenfs.features.files.core.delegations.recalls import RECALL
 from aspenfs.features.files.core.scopes import inodes_changed_by
 from aspenfs.features.files.core.write_buffer import SHARED_RUN_BYTES
 from aspenfs.limits import KIB
-from aspenfs.vfs.tree import PAGE_BYTES, OpenFile, SetAttr
+from aspenfs.vfs.tree import OpenFile, SetAttr
+from aspenfs.vfs.writes import PAGE_BYTES
 from tests.coherence.holding import Worker, workers
 from tests.support.coherence.hosts import Hosts, run, together
 from tests.support.files.volumes import CALLER

@@ -34,7 +34,8 @@ from hashlib import blake2b
 from typing import Final
 
 from aspenfs.limits import LISTING_NAMES_MAX, LISTING_STEP_NAMES, LISTING_STRETCH_NAMES_MAX
-from aspenfs.vfs.tree import PAGE_BYTES, TreeListings
+from aspenfs.vfs.tree import TreeListings
+from aspenfs.vfs.writes import PAGE_BYTES
 
 GENERATION_BITS: Final = 12
 FIRST: Final = 1 << GENERATION_BITS  # positions below it are free, for . and ..

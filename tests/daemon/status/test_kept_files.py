@@ -14,7 +14,8 @@ from aspenfs.daemon.status.kept_files import KeptFiles
 from aspenfs.daemon.unsaved_folder import folder_of
 from aspenfs.host import paths
 from aspenfs.vfs.handles import Handle
-from aspenfs.vfs.tree import OpenFile, UnsavedWrite
+from aspenfs.vfs.tree import OpenFile
+from aspenfs.vfs.writes import UnsavedWrite
 from tests.support.trio_loop import in_trio
 from tests.support.vfs.file_systems import file_system
 

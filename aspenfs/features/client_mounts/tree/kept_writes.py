@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from aspenfs.features.client_mounts.tree.link import RemoteCall
 from aspenfs.vfs.locks.check import LOCK_CHECK, LockCheck
-from aspenfs.vfs.tree import UnsavedWrite
+from aspenfs.vfs.writes import UnsavedWrite
 
 _CALL_BYTES: Final = 1024  # a kept write takes this much memory besides its data
 
