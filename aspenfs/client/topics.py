@@ -134,10 +134,6 @@ class TopicClient:
     def _note_removed(self, partition: int, first: int, end: int) -> None:
         self.note(f"partition {partition}: retention removed {first} to {end - 1}")
 
-    def is_queue(self, group: str) -> bool:
-        """Whether the topic is a queue. A login can learn that only from a `group` that it may use."""
-        return bool(self.call("show").result.get("queue"))
-
     def open_group(self, group: str) -> dict[str, Any]:
         """Returns the description of a group, which it creates if it is missing.
 

@@ -191,7 +191,7 @@ class Workload:
         self.first.aspen("topic", "create", "jobs")
         self.first.aspen("topic", "group", "create", "jobs", "pool")
         self.second.aspen("topic", "publish", "jobs", stdin=b"one\ntwo\nthree\n")
-        self.third.aspen("topic", "consume", "jobs", "-g", "pool", "-n", "2")
+        self.third.aspen("topic", "consume", "jobs", "-g", "pool", "-n", "2", "--exec", "true")
 
     def use_a_queue(self) -> None:
         """One job is done, one has failed and waits, and one is delayed."""

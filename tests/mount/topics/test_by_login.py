@@ -74,8 +74,9 @@ def test_what_a_login_cannot_do_is_refused_with_the_next_step(site, tmp_path):
     make_topic(site, "refusals", "--mode partitioned")
     for line, words in [
         ("aspen topic consume refusals", "specify --group"),
-        ("aspen topic consume refusals -g typo", "cannot create topics or groups"),
-        ("aspen topic consume refusals -g g", "is partitioned"),
+        ("aspen topic consume refusals -g typo -n 1", "cannot create topics or groups"),
+        ("aspen topic consume refusals -g g -n 1", "is partitioned"),
+        ("aspen topic consume refusals -g g -n 2", "wait in a pipe"),
         ("aspen topic publish missing job", "no topic"),
         ("aspen topic publish a/../b job", "is not a valid topic name"),
         ("head -c 1048577 /dev/zero | aspen topic publish refusals --file -", "cannot exceed 1 MiB"),
@@ -130,7 +131,7 @@ def test_a_burst_takes_over_from_a_dead_worker_and_reports_a_failing_job(site, t
     listing, retry, _ = re.findall("`aspen (.*?)`", failed.stderr)
     assert "exit code 1" in site.aspen(listing)
     site.aspen(retry)
-    assert site.aspen("topic consume burst -g g --burst --count 9") == "second\n"
+    assert site.aspen("topic consume burst -g g --burst --count 9 --exec cat") == "second"
     assert "mutually exclusive" in host.refuses(f"{burst} --follow")
 
 

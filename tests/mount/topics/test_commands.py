@@ -3,7 +3,9 @@
 import fcntl
 import json
 import os
+import socket
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -44,6 +46,14 @@ class Desk:
         assert process.returncode == code, err
         assert b"Traceback" not in err
         return err if code else out
+
+    def saved(self, words: str) -> bytes:
+        """What it printed into a file."""
+        with tempfile.TemporaryFile() as file:
+            command = [BIN / "aspen", "topic", *words.split()]
+            subprocess.run(command, env=os.environ | self.mount.environment, stdout=file, check=True)
+            file.seek(0)
+            return file.read()
 
     def group(self) -> Any:
         return self.client.call("topic.groups", topic="t", group="g").items[0]
@@ -86,9 +96,9 @@ def test_producer_continues_an_import_and_a_group_prints_each_line_once(desk: De
     desk.run("publish t --key k --producer import", stdin=b"".join(lines[:1200]))
     desk.run("publish t --key k --producer import", stdin=b"".join(lines))
     desk.run("group create t g --mode partitioned")
-    assert desk.run("consume t -g g -n 7") == b"".join(lines[:7])
+    assert desk.saved("consume t -g g -n 7") == b"".join(lines[:7])
     assert sum(json.loads(line)["lag"] for line in desk.run("lag t --json").splitlines()) == 2493
-    assert desk.run("consume t -g g") == b"".join(lines[7:])
+    assert desk.saved("consume t -g g") == b"".join(lines[7:])
     assert desk.group()["members"] == []
 
 
@@ -136,16 +146,27 @@ def test_new_input_under_a_used_producer_is_never_dropped_in_silence(desk: Desk)
         assert desk.run(f"consume {name}") == b"a\nb\nc\n"
 
 
-def test_jobs_go_into_a_pipe_only_by_number(desk: Desk, tmp_path: Path) -> None:
-    desk.run("create piped --queue")
+@pytest.mark.parametrize("kind", ["--queue", ""])
+def test_a_group_prints_only_one_message_into_a_pipe(desk: Desk, kind: str) -> None:
+    desk.run(f"create piped {kind}")
     desk.run("publish piped a b c")
-    assert b"--exec" in desk.run("consume piped -g g", code=1)
+    for count in "", "--count 2":
+        assert b"--exec" in desk.run(f"consume piped -g g {count}", code=1)
     assert not desk.client.call("topic.groups", topic="piped").items
     assert desk.run("consume piped -g g --count 1") == b"a\n"
-    with (tmp_path / "jobs").open("wb") as file:
-        command = [BIN / "aspen", "topic", "consume", "piped", "-g", "g"]
-        subprocess.run(command, env=os.environ | desk.mount.environment, stdout=file, check=True)
-    assert (tmp_path / "jobs").read_text() == "b\nc\n"
+    assert desk.saved("consume piped -g g") == b"b\nc\n"
+
+
+def test_a_socket_counts_as_a_pipe_unless_it_leads_to_the_journal(desk: Desk) -> None:
+    desk.run("publish t --key k a b")
+    reading, writing = socket.socketpair()
+    with reading, writing:
+        status = os.fstat(writing.fileno())
+        for journal, code in ("1:1", 1), (f"{status.st_dev}:{status.st_ino}", 0):
+            environment = os.environ | desk.mount.environment | {"JOURNAL_STREAM": journal}
+            command = [BIN / "aspen", "topic", "consume", "t", "-g", "g"]
+            assert subprocess.run(command, env=environment, stdout=writing, check=False).returncode == code
+        assert reading.recv(99) == b"a\nb\n"
 
 
 def test_sigterm_lets_the_running_command_finish(desk: Desk, tmp_path: Path) -> None:

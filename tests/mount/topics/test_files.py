@@ -60,6 +60,15 @@ def fails(number: int) -> Iterator[None]:
         yield
 
 
+def test_a_line_loses_its_mark_and_return_however_it_is_split_into_writes(topic: Path) -> None:
+    saved = "ann\r\nb\rob\r\n".encode("utf-8-sig")
+    with (topic / "publish").open("ab", 0) as file:
+        file.write(saved)
+        for byte in saved:
+            file.write(bytes([byte]))
+    assert stored(topic) == [b"ann", b"b\rob"] * 2
+
+
 def test_a_line_counts_with_its_newline_or_the_close_and_never_in_part(topic: Path) -> None:
     with (topic / "publish").open("ab", 0) as one, (topic / "publish").open("wb", 0) as other:
         one.write(b"a\nb")
@@ -79,7 +88,7 @@ def test_a_line_counts_with_its_newline_or_the_close_and_never_in_part(topic: Pa
             for line in ("\ufeffk\tv\n", "k\tw\n"):
                 with fails(errno.EINVAL):
                     wide.write(line.encode("utf-16-be"))
-    assert stored(topic) == [b"a", b"\xff\0\r", b"", b"bc", b"last", b"v\tw", "ü\r".encode()]
+    assert stored(topic) == [b"a", b"\xff\0", b"", b"bc", b"last", b"v\tw", "ü".encode()]
     assert [one["key"] for one in call(topic, "read", offsets=[5], limit=9)] == [b"k"] * 2
 
 

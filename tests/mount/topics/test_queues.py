@@ -65,7 +65,7 @@ def test_an_operator_sees_retries_and_drops_a_job(node):
     assert {"name": "aspen-reason", "value": "still none"} in json.loads(
         topic(node, "dead prices db --json")
     )["headers"]
-    assert topic(node, "consume prices --group db --count 2").split() == ["11", "12"]
+    assert topic(node, "consume prices --group db --count 2 --exec cat") == "1112"
 
     assert "add --replay" in refused(node, "group seek prices db --offset 2")
     topic(node, "group seek prices db --offset 2 --replay")
@@ -112,7 +112,7 @@ def test_a_failed_delayed_or_parked_job_outlasts_a_crash(node):
     (*_, waiting, failing) = table(node, "groups mail")[1]
     assert (waiting, failing) == ("100", "0")
     topic(node, "retry mail send 0/1 0/0")
-    assert topic(node, "consume mail --group send --count 2").split() == ["0", "1"]
+    assert topic(node, "consume mail --group send --count 2 --exec cat") == "01"
     topic(node, "group delete mail send --force")
     node.aspen("check")
 

@@ -397,7 +397,8 @@ def check_work_goes_on(node: FrozenNode) -> None:
     assert wait_for(lambda: delivered() == [*node.expected["hook deliveries"], "kv/hooked/three"], 60)
     node.aspen("topic", "publish", "jobs", "--producer", "first", "job 0")  # a repetition
     waiting = [one["payload"] for one in node.expected["messages of jobs"][node.facts["jobs_done"] :]]
-    assert node.aspen("topic", "consume", "jobs", "-g", "pool").decode().splitlines() == waiting
+    printed = node.aspen("topic", "consume", "jobs", "-g", "pool", "--exec", "cat; echo")
+    assert printed.decode().splitlines() == waiting
     with pytest.raises(OSError, match="quota exceeded"):
         (node.mountpoint / "files/home/ada/more").write_bytes(bytes(3 << 20))
 

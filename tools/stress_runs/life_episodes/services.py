@@ -66,7 +66,8 @@ def queue(world: World, rng: random.Random) -> None:
     jobs = [f"job {len(world.messages) + number}" for number in range(rng.randint(20, 200))]
     rng.choice(world.nodes).aspen("topic", "publish", TOPIC, *jobs)
     world.messages += jobs
-    outputs = together(lambda node: node.aspen("topic", "consume", TOPIC, "--group", "workers"), world.nodes)
+    consuming = "topic", "consume", TOPIC, "--group", "workers", "--exec", "cat; echo"
+    outputs = together(lambda node: node.aspen(*consuming), world.nodes)
     # Delivery is at least once, so a job may come twice.
     world.expect("the jobs that a group received", set(b"".join(outputs).decode().splitlines()), set(jobs))
 

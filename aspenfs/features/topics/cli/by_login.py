@@ -118,9 +118,6 @@ class LoginTopicClient(TopicClient):
     def check_exists(self) -> None:
         """Leaves a wrong name to the first message, since a producer's token may do nothing but publish."""
 
-    def is_queue(self, group: str) -> bool:
-        return bool(self.open_group(group).get("queue"))
-
     def open_group(self, group: str) -> dict[str, Any]:
         return dict(self.call("groups", group=group).items[0])
 

@@ -1,9 +1,8 @@
 """Splits the input of `aspen topic publish` into records, and turns these into messages.
 
-A payload keeps every byte unless --text is given.
+A line loses its line end and a byte order mark. Other records keep every byte.
 """
 
-import codecs
 import io
 import os
 from collections.abc import Iterable, Iterator, Mapping
@@ -76,8 +75,8 @@ def null_ended(descriptor: int) -> Iterator[list[InputRecord]]:
 def lines(descriptor: int, *, is_text: bool, has_keys: bool) -> Iterator[list[InputRecord]]:
     """Yields the lines of a stream, as many at a time as have arrived. The last one needs no newline.
 
-    Without `is_text` their bytes stay as they are, and at most one note suggests --text. Raises
-    InvalidArgument for lines in UTF-16, and with `is_text` for all that are not UTF-8.
+    With `is_text`, a CR alone also ends a line, and blank lines are left out. Raises InvalidArgument for
+    lines in UTF-16, and with `is_text` for all that are not UTF-8.
     """
     if is_text:
         return map(_text_lines, _records(_with_unix_line_ends(_pieces(descriptor)), b"\n", "line"))
@@ -85,13 +84,14 @@ def lines(descriptor: int, *, is_text: bool, has_keys: bool) -> Iterator[list[In
 
 
 def _raw_lines(pieces: Iterable[bytes], *, has_keys: bool) -> Iterator[list[InputRecord]]:
-    """Yields lines with all their bytes, and prints at most one note if they seem to be meant as text."""
+    """Yields lines of any bytes, and prints at most one note if they seem to be meant as text."""
     oddity = ""
     last = None
-    for records in _records(pieces, b"\n", "line"):
+    for ended in _records(pieces, b"\n", "line"):
+        records = [line._replace(content=text_encoding.bare_line(line.content)) for line in ended]
         if last is None:
             text_encoding.refuse_wide_text(records[0].content)
-            oddity = _oddity(records[0].content, has_keys=has_keys)
+            oddity = _oddity(records[0].content)
             if oddity:
                 note(oddity)
         last = records[-1]
@@ -100,13 +100,12 @@ def _raw_lines(pieces: Iterable[bytes], *, has_keys: bool) -> Iterator[list[Inpu
         note(f"line {last.number} is empty, and became an empty message; --text skips such lines")
 
 
-def _oddity(first: bytes, *, has_keys: bool) -> str:
+def _oddity(first: bytes) -> str:
     if b"\0" in first:
         return "line 1 has a NUL byte, and is published as bytes; if it is UTF-16, convert it with iconv"
-    advice = "which stays in its payload; --text reads the input as text"
-    if first.startswith(codecs.BOM_UTF8) and not has_keys:
-        return f"line 1 begins with a byte order mark, {advice}"
-    return f"line 1 has a carriage return, {advice}" if b"\r" in first else ""
+    if b"\r" in first:
+        return "line 1 has a carriage return inside, which stays in its payload; --text ends a line there"
+    return ""
 
 
 def _text_lines(records: list[InputRecord]) -> list[InputRecord]:

@@ -1,4 +1,4 @@
-"""Handles the byte order marks of lines, for `aspen topic publish` and the mount. Payloads stay bytes."""
+"""Handles the marks and ends of lines, for `aspen topic publish` and the mount. Other bytes stay."""
 
 import codecs
 from typing import Final
@@ -17,13 +17,19 @@ def refuse_wide_text(start: bytes) -> None:
         raise not_text(1)
 
 
+def bare_line(line: bytes) -> bytes:
+    """Returns a line, given without its LF, less the CR and the byte order mark that Windows programs add.
+
+    Any line can have the mark, as after `cat a.csv b.csv`.
+    """
+    return line.removeprefix(codecs.BOM_UTF8).removesuffix(b"\r")
+
+
 def keyed(line: bytes, separator: bytes) -> tuple[bytes, bytes] | None:
     """Splits a line into key and payload. Returns None if it is blank, and raises ValueError if it has no
     separator.
-
-    A byte order mark is no part of a key: the first message of a file would go to another partition.
     """
-    key, has_separator, payload = line.removeprefix(codecs.BOM_UTF8).partition(separator)
+    key, has_separator, payload = line.partition(separator)
     if has_separator:
         return key, payload
     if key.strip():

@@ -53,13 +53,14 @@ def test_text_loses_marks_returns_and_blank_lines(saved: str) -> None:
     assert read(saved.encode(), b"\t", is_text=True) == WANTED
 
 
-def test_payloads_keep_their_bytes_with_a_note_and_keys_lose_a_mark(capsys: Any) -> None:
-    assert read(codecs.BOM_UTF8 + b"a\r\n\n") == [(b"", codecs.BOM_UTF8 + b"a\r"), (b"", b"")]
-    assert "line 1 begins with a byte order mark" in capsys.readouterr().err
-    assert read(codecs.BOM_UTF8 + b"k=a\r\n\r\n", b"=") == [(b"k", b"a\r")]
-    assert "line 1 has a carriage return" in capsys.readouterr().err
+def test_lines_lose_a_mark_and_the_return_at_their_end(capsys: Any) -> None:
+    saved = codecs.BOM_UTF8 + b"k=a\r\n"
+    assert read(2 * saved + b"\xff\r\r\nb\r") == [(b"", line) for line in (b"k=a", b"k=a", b"\xff\r", b"b")]
+    assert read(saved + b"\r\n", b"=") == [(b"k", b"a")]
     assert (read(b""), read(b"a\n\nb\n")) == ([], [(b"", b"a"), (b"", b""), (b"", b"b")])
     assert not capsys.readouterr().err
+    assert read(b"a\rb\r") == [(b"", b"a\rb")]
+    assert "line 1 has a carriage return" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
