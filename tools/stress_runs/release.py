@@ -30,6 +30,7 @@ STEPS: Final = {
     "package": "tools/stress package",
     "containers": "tools/stress containers",
     "hard-clients": "tools/stress hard-clients --seed 1 --minutes 3",
+    "lost-locks": "tools/stress lost-locks --seed 1 --rounds 4",
     "entrances/calm": "tools/stress entrances --seed 1 --minutes 2",
     "entrances/faults": "tools/stress entrances --seed 2 --minutes 2 --faults all",
     "durability": "tools/stress durability --seed 1 --faults 6",

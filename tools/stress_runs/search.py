@@ -50,6 +50,7 @@ def stress_runs(seed: int) -> dict[str, str]:
         "entrances/faults": "--minutes 10 --faults all",
         "durability": "--faults 20",
         "redundancy": "--rounds 4",
+        "lost-locks": "--rounds 12",
         "forge": f"--first {seed} --seeds 5",
         "posix": f"--seed {seed} --nodes 3 --users --mode mixed --seconds 120",
         "pijul": f"--seed {seed}",
