@@ -178,7 +178,7 @@ def test_an_unmounted_host_can_go_back_or_take_all_along_and_a_client_keeps_its_
 
 
 @long_only
-def test_a_mount_of_release_0_4_0_is_not_taken_over_whichever_daemon_serves_it(previous):
+def test_a_mount_of_release_0_4_0_is_not_taken_over_whichever_daemon_serves_it(older):
     """With pip, a crash starts the new code without any command."""
     with closing(releases.Release("0.4.0")) as oldest, Cluster(1) as cluster:
         node = cluster[1]
@@ -191,10 +191,10 @@ def test_a_mount_of_release_0_4_0_is_not_taken_over_whichever_daemon_serves_it(p
         node.environment["PYTHONPATH"] = str(installation)
         install(oldest.path)
         node.start("create").sh("echo kept > files/kept")
-        install(previous.path)
+        install(older.path)  # the last release that takes such a mount over
         node.restart()
         install(ROOT)
-        assert OLD_MOUNT in node.refused("restart")
+        assert BOTH_WAYS in node.refused("restart")
         assert node.sh("cat files/kept") == "kept\n"
         keeper = find_keeper(node.state)
         os.kill(node.pid, signal.SIGKILL)
