@@ -42,7 +42,7 @@ from aspenfs.sim.process import SimProcess
 from aspenfs.sim.releases import SimReleases
 from aspenfs.sim.scheduler import MS, SECOND
 from aspenfs.sim.simulation import SimPlan, SimResult, plan, run
-from aspenfs.sim.workloads.file_nodes import SimMemberStore
+from aspenfs.sim.workloads.file_nodes import SimFilesMount, SimMemberStore
 from aspenfs.sim.workloads.files import FileMix
 from aspenfs.sim.workloads.key_value import KvMix
 from aspenfs.sim.workloads.locks import LockMix
@@ -55,6 +55,7 @@ from aspenfs.state_machine.state import Outcome, State
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import WatchHub
 from aspenfs.vfs.locks.check import NO_CHECK, guarded
+from aspenfs.vfs.locks.jobs import Jobs
 
 Patch = tuple[Any, str, Any]  # (class or module, name of its attribute, the broken replacement)
 
@@ -900,9 +901,21 @@ _ALL: Final = (
     ),
     _of_writers(
         "repeat-past-lock",
-        "a lost write is made again although its user has lost a lock",
+        "a lost write is made again although its job has lost a lock",
         (Repetitions, "keep", _keep_without_lock_check),
         "lock",
+    ),
+    _of_writers(
+        "lost-lock-stops-all",
+        "a lost lock also stops the writes of other jobs",
+        (Jobs, "stops", lambda *_: True),
+        "failed",
+    ),
+    _of_writers(
+        "unsaved-dropped",
+        "the accepted writes that a lost lock refuses are not kept",
+        (SimFilesMount, "keep_unsaved", lambda *_: None),
+        "vanished",
     ),
 )
 

@@ -29,13 +29,14 @@ FIRST_SEED = {
     "join-with-older-release": 3,
     "lease-through-transfer": 12,
     "level-during-change": 4,
-    "no-repetition": 2,
+    "no-repetition": 3,
     "propose-again-at-once": 8,
     "read-lease-before-index": 3,
-    "repeat-past-lock": 3,
+    "repeat-past-lock": 4,
     "shared-covers-exclusive": 4,
     "silent-loss": 3,
     "snapshot-below-level": 3,
+    "unsaved-dropped": 4,
 }
 
 

@@ -28,7 +28,7 @@ from aspenfs.state_machine.speculative.writes import SpeculativeWrites
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Compare, Operation
 from aspenfs.vfs.mount import Mount
-from aspenfs.vfs.tree import Usage
+from aspenfs.vfs.tree import UnsavedWrite, Usage
 
 _ROUND_S: Final = 0.5
 _FAULT_PROBABILITY: Final = 0.01  # that a request or reply is lost, and also that it is delayed
@@ -182,6 +182,7 @@ class SimFilesMount(Mount):
         self.node = process.node
         self.nowsync = nowsync
         self.handlers: dict[str, Callable[[Any, Any], Awaitable[Any]]] = {}
+        self.kept_bytes = b""  # all that the tree has handed over for keeping
         self.store = SimMemberStore(process)
         self.volume = Volume(
             cast("Store", self.store),
@@ -200,6 +201,9 @@ class SimFilesMount(Mount):
     @property
     def sends_flush(self) -> bool:
         return True
+
+    def keep_unsaved(self, write: UnsavedWrite, error: errors.AspenError | None = None) -> None:
+        self.kept_bytes += write.read()
 
     async def _keep_up(self) -> None:
         while True:
