@@ -73,3 +73,32 @@ def test_verify_names_the_line_of_a_changed_record(tmp_path: Path, files: list[P
     for file in files:
         file.unlink()
     assert "there is no audit trail" in aspen("audit verify", REFUSED)
+
+
+def test_verify_takes_a_collectors_files_and_finds_each_removed_record(
+    tmp_path: Path,
+) -> None:
+    aspen, older, newer = Aspen(tmp_path), tmp_path / "audit.log.1", tmp_path / "audit.log"
+    links = {'"details":{"a":1,"trail":"admin"}': ChainLink(7, b"x" * 32), '"trail":"admin"': ChainLink(2)}
+    lines = []
+    for fields in [*links] * 4:
+        line, links[fields] = links[fields].add(fields)
+        lines.append(line)
+
+    def verify(kept: list[bytes], code: int) -> str:
+        older.write_bytes(b"".join(kept[:3]))
+        newer.write_bytes(b"".join(kept[3:]))
+        return aspen(f"audit verify {older} {newer}", code)
+
+    printed = verify(lines, 0)
+    assert "8 records: none was changed, none is missing" in printed
+    assert "trail secrets begins here with record 8" in printed
+    for at, name in ((2, "secrets: record 9"), (3, "admin: record 4"), (4, "secrets: record 10")):
+        assert f"trail {name} is missing" in verify(lines[:at] + lines[at + 1 :], REFUSED)
+    changed = lines[6].replace(b'"a":1', b'"a":2')
+    assert f"{newer}:4: trail secrets: record 11 was changed" in verify([*lines[:6], changed], REFUSED)
+
+
+def test_verify_misses_the_beginning_of_a_trails_own_file(tmp_path: Path, files: list[Path]) -> None:
+    files[1].write_text(files[1].read_text().partition("\n")[2])
+    assert "the beginning of the file is missing" in Aspen(tmp_path)(f"audit verify {files[1]}", REFUSED)
