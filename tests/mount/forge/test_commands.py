@@ -121,6 +121,23 @@ def test_a_policy_with_one_list_takes_effect_and_a_typo_fails(mount: Mount, savi
     assert (shown["readers"], shown["writers"], len(shown["rules"])) == (["root"], ["ann"], 1)
 
 
+@pytest.mark.parametrize(
+    "editing",
+    [
+        "sed -i '/^readers/d' forge/$N/policy.toml",
+        "sed 's/^writers/# writers/' forge/$N/policy.toml > $T && cp $T forge/$N/policy.toml",
+        "aspen forge policy $N | sed '/^readers/d' | aspen forge policy $N -",
+        "aspen forge policy $N | sed '/^readers/d' > $T && aspen forge import forge/$N.git $N-2 --policy $T",
+    ],
+)
+def test_a_policy_without_one_of_its_lines_is_refused(mount: Mount, tmp_path: Path, editing: str) -> None:
+    name = f"partial{next(_numbers)}"
+    sh(mount, f"aspen forge create {name} --writer ann")
+    before = mount.aspen("forge", "policy", name)
+    assert sh(mount, f"N={name} T={tmp_path}/edited; {editing} || echo refused") == "refused\n"
+    assert mount.aspen("forge", "policy", name) == before
+
+
 def test_an_import_names_what_it_leaves_behind(mount: Mount, tmp_path: Path) -> None:
     source = make(tmp_path / "source")
     assert "not imported" not in import_notes(mount, source, "complete")

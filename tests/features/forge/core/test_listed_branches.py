@@ -6,6 +6,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.policy import RULES_MAX, RefRule, RepositorySettings, change_settings
 
+LISTS = "readers = []\nwriters = []\nadmins = []\n"
 EMPTY = RepositorySettings("r")
 
 
@@ -19,7 +20,7 @@ def patterns(settings):
         {"protect": ["main,develop=ann,bob"], "approvals": 1},
         {"protect": ["main, refs/heads/develop,=ann,bob"], "approvals": 1},
         *(
-            policy_file.parse(f'[[rules]]\nrefs = {refs}\napprovals = 1\nwho = ["ann", "bob"]')
+            policy_file.parse(f'{LISTS}[[rules]]\nrefs = {refs}\napprovals = 1\nwho = ["ann", "bob"]')
             for refs in ('"refs/heads/main, develop"', '["refs/heads/main", "refs/heads/develop"]')
         ),
     ],

@@ -51,18 +51,39 @@ def test_a_policy_survives_its_file() -> None:
         assert read(policy_file.render(one)) == one
 
 
-def test_a_text_that_lacks_a_list_changes_only_what_it_names_and_keeps_the_rules() -> None:
-    rule = '[[rules]]\nrefs = "refs/{}/*"\nfast_forward = true\n'
-    before = read(f'{ROLES}reporters = ["ci"]\n{rule.format("heads")}')
-    after = change_settings(before, policy_file.parse(f'readers = ["root"]\n{rule.format("tags")}'))
-    assert [rule.refs for rule in after.rules] == ["refs/heads/*", "refs/tags/*"]
-    assert after == replace(before, readers=("root",), rules=after.rules)
+def test_a_text_with_one_list_changes_only_that() -> None:
+    before = read(f'reporters = ["ci"]\n{RULE}approvals = 1')
+    after = change_settings(before, policy_file.parse('readers = ["root"]'))
+    assert after == replace(before, readers=("root",))
     assert change_settings(before, policy_file.parse(ROLES)) == read(ROLES)
+
+
+@pytest.mark.parametrize("rules", ["", '[[rules]]\nrefs = "refs/heads/main"\n'])
+def test_deleting_a_line_takes_its_right_away_or_is_refused(rules: str) -> None:
+    before = read(f'{ROLES}contributors = ["cy"]\nreporters = ["ci"]\n{rules}')
+    lines = policy_file.render(before).splitlines(keepends=True)
+    for role in ("readers", "contributors", "writers", "reporters", "admins"):
+        text = "".join(line for line in lines if not line.startswith(role))
+        if role in ("contributors", "reporters"):
+            assert change_settings(before, policy_file.parse(text)) == replace(before, **{role: ()})
+        else:
+            with pytest.raises(errors.InvalidArgument, match=f"write `{role} = \\[\\]` for nobody"):
+                policy_file.parse(text)
+
+
+def test_a_missing_list_is_refused_as_soon_as_a_rule_begins() -> None:
+    settings = RepositorySettings("r")
+    policy_file.check_start(settings, 'readers = ["ann"]\nwriters = []\n')
+    policy_file.check_start(settings, 'rules = [{refs = "refs/heads/main"}]\n')
+    with pytest.raises(errors.InvalidArgument, match="writers: must be set"):
+        policy_file.check_start(settings, 'readers = ["ann"]\n[[rules]]\n')
 
 
 def test_a_wrong_policy_is_refused_by_line_or_field() -> None:
     for text, where in (
         ("# no list", "the file is empty"),
+        ("rules = []", "readers: must be set"),
+        ('readers = []\n[[rules]]\nrefs = "refs/heads/main"', "writers: must be set"),
         (f"{ROLES}reporters = ci", "line 4"),
         (f"{ROLES}fsck = 1", "'fsck'"),
         (f'{ROLES}reporters = "ci"', "reporters: "),

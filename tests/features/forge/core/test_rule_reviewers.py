@@ -5,7 +5,8 @@ import pytest
 from aspenfs import errors
 from tests.support.forge.teams import ADMIN, Team, in_team
 
-RULE = '[[rules]]\nrefs = "refs/heads/x"\napprovals = 1\nreviewers = [{}]\n'
+LISTS = 'readers = []\nwriters = ["bob"]\nadmins = ["admin"]\n'
+RULE = LISTS + '[[rules]]\nrefs = "refs/heads/x"\napprovals = 1\nreviewers = [{}]\n'
 
 
 @in_team
@@ -23,6 +24,6 @@ async def test_only_a_newly_typed_reviewer_must_be_known(team: Team):
 
     imported = {"refs": "refs/heads/main", "approvals": 1, "reviewers": ["gone"]}
     await forge.change(name, ADMIN, rules=[imported])
-    await forge.set_policy(name, ADMIN, RULE.format('"former"'), is_restore=True)
-    text = 'readers = ["new"]\n' + RULE.format('"*", "@ops", "bob", "former", "gone", "new"')
+    await forge.set_policy(name, ADMIN, RULE.format('"gone", "former"'), is_restore=True)
+    text = 'reporters = ["new"]\n' + RULE.format('"*", "@ops", "bob", "former", "gone", "new"')
     assert len((await forge.set_policy(name, ADMIN, text)).rules[-1].reviewers) == 6
