@@ -5,7 +5,9 @@ The tests share one scene, and each goes on from the state that the former has l
 
 import json
 import os
+import re
 import subprocess
+import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -13,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.forge.gits import commit, git, make, run
+from tests.support.mount.commanding import says
 from tests.support.mount.mounting import Mount
 
 ADA, BOB = 61001, 61002
@@ -188,10 +191,30 @@ def test_refs_come_back_with_their_objects_by_the_rules_of_now(scene: Scene) -> 
     aspen("forge", "fsck", "team/demo")
 
 
+@pytest.mark.parametrize(("name", "to"), [("open", ""), ("copy", "--to forge/copy")])
+def test_a_restored_repository_is_private_until_the_printed_command(scene: Scene, name: str, to: str) -> None:
+    mount = scene.mount
+
+    def policy(name: str) -> dict[str, object]:
+        return tomllib.loads((scene.live / name / "policy.toml").read_text())
+
+    says(mount, "forge create open --writer ann")
+    says(mount, "forge set open --protect main")
+    before = policy("open")
+    says(mount, "snapshot create night")
+    says(mount, "forge delete open --yes")
+    printed = says(mount, f"snapshot restore night forge/open {to}")
+    assert policy(name) == before | {"readers": [], "writers": [], "admins": []}
+    says(mount, re.search("is private now; `aspen (.*)` gives", printed)[1])
+    assert policy(name) == before
+    says(mount, f"forge delete {name} --yes")
+    says(mount, "snapshot delete night")
+
+
 def test_repositories_come_back_whole_and_outlive_the_snapshot(scene: Scene) -> None:
     aspen = scene.mount.aspen
     assert restore(scene, "forge/gone", "--to", "forge/old/gone") == {"forge/old/gone/": "restored"}
-    assert restore(scene, "forge/gone", "--to", "forge/old/gone") == {}
+    assert restore(scene, "forge/gone", "--to", "forge/old/gone").keys() == {"forge/old/gone/policy.toml"}
     aspen("forge", "rename", "empty", "gone")
     assert "another repository" in restore(scene, "forge/gone", "--overwrite")["forge/gone/"]
     aspen("forge", "delete", "gone", "--yes")
@@ -201,6 +224,7 @@ def test_repositories_come_back_whole_and_outlive_the_snapshot(scene: Scene) -> 
         assert "cannot delete a repository" in done.pop(f"forge/{name}/")
         aspen("forge", "delete", name, "--yes")
     assert done == {"forge/team/demo/": "restored", "forge/gone/": "restored"}
+    restore(scene, "forge/gone/policy.toml", "--overwrite")
     assert aspen("snapshot", "diff", "s") == b"M forge/team/demo/issues/1-a-bug/\n"
     aspen("check")
     aspen("snapshot", "delete", "s", "t")

@@ -5,12 +5,12 @@ forge removes an interrupted copy (`Forge.sweep_deleted`).
 """
 
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.lfs.objects import read_object
-from aspenfs.features.forge.core.policy import RepositorySettings, pack_settings
+from aspenfs.features.forge.core.policy import ROLES, RepositorySettings, pack_settings
 from aspenfs.features.forge.core.refs import dates
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
@@ -49,7 +49,10 @@ class RepositoryCopy:
         self._batch_bytes = 0
 
     async def run(self, name: str) -> None:
-        """Makes the repository. Raises AlreadyExists if its name is taken meanwhile."""
+        """Makes the repository, with its rules but without roles.
+
+        Raises AlreadyExists if its name is taken meanwhile.
+        """
         job = self._job
         old_id = self._source.id
         for kind in (rows.PACK, rows.LOOSE):
@@ -72,7 +75,9 @@ class RepositoryCopy:
             await self._copy_timeline(number)
         await self._commit()
         await self._copy(rows.COUNTS)  # in the last transaction, since the metrics add up all such rows
-        settings = replace(self._source.settings, name=name)
+        # A role may have been withdrawn after the snapshot, and a deleted repository leaves no trace of that.
+        no_roles: dict[str, Any] = dict.fromkeys(ROLES, ())
+        settings = replace(self._source.settings, name=name, **no_roles)
         await self._forge.publish(self._id, settings, self._unchanged, self._batch)
 
     async def _copy(self, kind: bytes, start: bytes = b"") -> None:

@@ -7,13 +7,14 @@
   creation, by which later diffs and restores recognise it. Until the last transaction it has no name and
   counts as deleted, so its rows cause no events. Each transaction compares its settings and puts the time
   into them; after five minutes without one, the forge's maintenance changes the settings and removes the
-  rows.
+  rows. The copy is private, like an import: its policy is restored only by its own path.
 
 A *subject* is a path within a repository, such as `refs/heads/main` or `policy.toml`; it is empty for the
 whole repository.
 """
 
 import os
+import shlex
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from os.path import basename, dirname
@@ -27,7 +28,7 @@ from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.branch_protection import rules_of
 from aspenfs.features.forge.core.formats import OBJECT_ID
 from aspenfs.features.forge.core.names import PATCHES, SUFFIX, TAGS, check_ref, check_repository
-from aspenfs.features.forge.core.policy import GIT, PIJUL
+from aspenfs.features.forge.core.policy import GIT, PIJUL, ROLES
 from aspenfs.features.forge.core.ports import ROOT_USER, RefChange
 from aspenfs.features.forge.core.refs.ancestry import is_ancestor
 from aspenfs.features.forge.core.refs.connectivity import check_complete
@@ -159,12 +160,17 @@ class RepositoriesRestore:
     async def _restore_missing(self, old: Repository, name: bytes) -> None:
         copy = RepositoryCopy(self._job, self._forge, old)
         is_back = await self._change(RESTORED, path_of(name), partial(copy.run, name.decode()))
-        if is_back and not self._job.is_dry_run:
-            # A deleted repository leaves no settings to compare with, so the warning names no right.
-            self._report.warnings.append(
-                f"{name.decode()} has the snapshot's rights and rules, also those that were removed later: "
-                f"check them with `aspen forge show {name.decode()}`"
-            )
+        had_roles = any(getattr(old.settings, role) for role in ROLES)
+        if is_back and had_roles and not self._job.is_dry_run:
+            self._report.warnings.append(self._note_on_private(old.settings.name, name.decode()))
+
+    def _note_on_private(self, former_name: str, name: str) -> str:
+        """Returns a note with the command that gives a restored repository the roles that it had."""
+        source, target = (f"forge/{one}/{policy_file.FILE_NAME}" for one in (former_name, name))
+        command = ["aspen", "snapshot", "restore", self._job.snapshot.name, source, "--overwrite"]
+        if target != source:
+            command += ["--to", target]
+        return f"{name} is private now; `{shlex.join(command)}` gives it the roles of the snapshot"
 
     async def _rename_back(
         self, folder: bytes, targets: Mapping[bytes, bytes], live_ids: dict[bytes, bytes]
