@@ -41,7 +41,8 @@ class Person:
     `policies` are those of the entity and its groups. `values` pairs templates, such as
     "identity.entity.metadata.team", with their values. `is_linked`: an alias ties the caller to the entity.
     `is_named`: that entity's name was chosen, not generated. `limit` is set for a caller who only has the
-    name of a linked person: it is that person, whose `deny` rules bind this caller too.
+    name of a linked person, or a narrowed token of theirs: it is that person, whose `deny` rules bind this
+    caller too.
     """
 
     id: str = ""
@@ -52,6 +53,11 @@ class Person:
     is_named: bool = False
     is_disabled: bool = False
     limit: Person | None = None
+
+    @property
+    def is_narrowed(self) -> bool:
+        """Whether the caller is this person, but by a token that lacks their policies."""
+        return self.is_linked and self.limit is not None
 
     def name_for(self, own: str) -> str:
         """Returns the name of a caller whose token or rule has the name `own`, which may be empty.

@@ -61,11 +61,15 @@ class PersonalTokens:
         """
         makers_token = await self._tokens.own(maker) if maker.shown else None
         is_restricted = makers_token and (
-            makers_token.scope or makers_token.uses or makers_token.kind == "batch"
+            makers_token.scope
+            or makers_token.is_narrowed
+            or makers_token.uses
+            or makers_token.kind == "batch"
         )
         if "root" in maker.policies or is_restricted:
             raise errors.NotPermitted(
-                "a root, batch, personal or limited-use token cannot create a personal token: log in"
+                "a root, batch, personal, narrowed or limited-use token cannot create a personal token: "
+                "log in"
             )
         if ttl_s > (max_s := (await self.limits()).max_s):
             raise errors.InvalidArgument(

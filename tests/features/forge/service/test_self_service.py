@@ -63,6 +63,36 @@ async def test_a_personal_token_opens_nothing_else_and_ends_with_its_owner_not_i
 
 
 @in_trio
+async def test_a_narrowed_token_gets_no_key_or_personal_token_and_none_of_its_persons_repositories():
+    at = await Office().start()
+    await at.write(
+        "sys/policies/acl/own",
+        policy=rule("auth/token/create", "update") + rule("forge-account/*", "update") + rule("forge/a"),
+    )
+    token = (await at("update", "auth/token/create", {"policies": "own"}, token=at.ann)).auth["client_token"]
+    assert (await at.rights(token, "a", "b"), await at.rights(at.ann, "b")) == (["r", ""], ["ru"])
+    assert (await at.visitor(token)).who.names == {
+        "*",
+        "ann",
+        "@developers",
+        "@policy:own",
+        "@policy:default",
+    }
+    await at.refuses("log in instead", token, "account.create-token", name="u", read=["*"])
+    await at.refuses("log in instead", token, "account.add-key", key=new_key())
+
+
+@in_trio
+async def test_the_narrowed_token_of_a_guest_is_none_of_everybody():
+    at = await Office().start()
+    await at.entity("gil", (at.accessor, "gil"), policies=["guest-gil"])
+    login = (await at.login("gil"))["client_token"]
+    token = (await at("update", "auth/token/create", {"policies": "own"}, token=login)).auth["client_token"]
+    at.service.forge.former_names = at.people.former_names
+    assert "*" not in (await at.visitor(token)).who.names
+
+
+@in_trio
 async def test_tokens_are_bounded_in_number_and_time_and_revoked_only_by_their_owner(monkeypatch):
     monkeypatch.setattr(personal_tokens, "TOKENS_MAX", 2)
     at, made = await Office().start(), []
