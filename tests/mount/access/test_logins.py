@@ -237,9 +237,10 @@ def test_a_running_mount_does_not_take_another_jobs_login_from_its_file(server, 
     host.stop()
 
 
-def test_a_wildcard_admits_read_only_unless_it_has_update(server, host):
+@pytest.mark.parametrize("path", ["*", "exports/work"])
+def test_a_policy_admits_read_only_unless_it_has_update(server, host, path):
     def allow(*capabilities: str) -> None:
-        server.write("sys/policies/acl/inventory", policy=rule("*", *capabilities))
+        server.write("sys/policies/acl/inventory", policy=rule(path, *capabilities))
 
     def write() -> str:
         return host.sh("touch files/work/counted 2>&1", check=False)

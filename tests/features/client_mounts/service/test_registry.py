@@ -10,11 +10,15 @@ from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.client_mounts.core.export import Export, ExportPath
 from aspenfs.features.client_mounts.service.registry import Registry
 from tests.support.secrets.cores import Secrets
-from tests.support.secrets.people import rule
+from tests.support.secrets.people import Place, believing, rule  # noqa: F401 – a fixture
 from tests.support.trio_loop import in_trio
 
 ROOT = CallerCredentials(uid=0, gid=0)
 EXPORT = Export("web", (ExportPath(b"files/web", False),), 7, 7)
+EARLIER_POLICY = """\
+# Made by `aspen export create web`. Checksum: 3bdf3d60ed484925
+path "exports/web" { capabilities = ["read"] }
+"""
 
 
 @pytest.mark.parametrize("is_interrupted", [False, True])
@@ -108,3 +112,47 @@ async def test_other_tasks_run_while_the_clients_are_listed():
         assert len(await registry.clients()) == 40
         nursery.cancel_scope.cancel()
     assert turns >= 20
+
+
+@in_trio
+async def test_writing_needs_update_unless_the_token_has_the_unedited_policy_of_an_earlier_release():
+    secrets = await Secrets().init()
+    registry = Registry(secrets.core)
+    await registry.put(EXPORT._replace(paths=(ExportPath(b"files/web", True),)), None, ROOT)
+
+    async def writes(*policies):
+        auth = (await secrets("update", "auth/token/create", {"policies": list(policies)})).auth
+        return (await registry.check(auth["client_token"], "web", "")).stored.export.paths[0].is_writable
+
+    async def store(name, text):
+        await secrets("update", f"sys/policies/acl/{name}", {"policy": text})
+
+    assert await writes("export-web")
+    for path in ("exports/web", "exports/*"):
+        await store("own", rule(path, "read", "update"))
+        assert await writes("own")
+        await store("own", rule(path, "read"))
+        assert not await writes("own")
+
+    generated = (await secrets("read", "sys/policies/acl/export-web")).data["policy"]
+    await store("export-web", generated + rule("secret/*"))
+    assert await writes("export-web")
+    await store("export-web", EARLIER_POLICY)
+    assert (await writes("export-web"), await writes("own")) == (True, False)
+    await store("export-web", EARLIER_POLICY + rule("secret/*"))
+    assert not await writes("export-web")
+    await secrets("delete", "sys/policies/acl/export-web")
+    assert not await writes("export-web", "own")
+
+
+@in_trio
+async def test_a_narrowed_token_is_not_admitted_by_the_policy_of_its_person():
+    at = await Place().start()
+    registry = Registry(at.core)
+    await registry.put(EXPORT, None, ROOT)
+    await at.entity("ann", (at.accessor, "ann"), policies=["export-web"])
+    login = (await at.login("ann"))["client_token"]
+    narrowed = (await at("update", "auth/token/create", {"policies": "own"}, token=login)).auth
+    await registry.check(login, "web", "")
+    with pytest.raises(errors.AccessDenied):
+        await registry.check(narrowed["client_token"], "web", "")
