@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from aspenfs import errors
 from aspenfs.features.secrets.web.key_methods import ROLLBACK_KEYS_MAX
 from tests.support.forge.gits import git, make
 from tests.support.mount.clients import ClientHost, open_secrets
@@ -81,6 +82,30 @@ def test_a_login_prints_what_a_member_prints(site):
     site.ann("kv rm app/same//a")
     assert "no such key" in site.ann("kv rm app/same//a", 1)
     assert "no such key" in site.ann("kv get app/same//a", 1)
+
+
+def test_a_new_key_follows_the_umask_and_an_existing_one_keeps_its_mode(site):
+    for umask, key in (("077", "private"), ("022", "public"), ("077", "public"), ("022", "private")):
+        site.host.run("sh", "-c", f"umask {umask}; {BIN}/aspen kv put app/modes/{key} {umask}")
+    assert site.node.sh("stat -c %a kv/app/modes/private kv/app/modes/public") == "600\n644\n"
+    assert site.ann("kv get app/modes/private").strip() == "022"
+
+
+def test_a_token_with_a_named_policy_has_none_of_its_persons(site):
+    site.server.write("sys/policy/maker", policy=rule("auth/token/create", "update", "sudo"))
+    site.server.write("sys/policy/upload", policy=rule("keys/upload/*"))
+    site.server.write("identity/entity/name/ann", policies="keys,maker")
+    site.node.sh("mkdir -p kv/app kv/upload; echo hush | tee kv/app/wide kv/upload/narrow")
+    token = site.ann("secrets write auth/token/create policies=upload --field client_token").strip()
+    site.server.write("identity/entity/name/ann", policies="keys")
+
+    def read(key):
+        return site.node.call("secrets.request", operation="read", path=f"keys/{key}", token=token)
+
+    assert read("upload/narrow")["data"] == {"value": "hush\n"}
+    with pytest.raises(errors.AccessDenied):
+        read("app/wide")
+    assert site.ann("kv get app/wide") == "hush\n"
 
 
 def test_policies_decide_and_modes_stay_unseen(site):

@@ -17,7 +17,9 @@ from aspenfs.client.connection import ControlResponse
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, flush
 from aspenfs.control.key_record import KeyRecord, record_from_login
+from aspenfs.host import user_files
 
+_NEW_KEY_MODE: Final = 0o644
 _SEARCH_S: Final = 600.0  # for a rollback's search of a folder, during which the member is silent
 
 
@@ -36,8 +38,12 @@ class LoginKeys(AbstractContextManager["LoginKeys"]):
         return record_from_login(records[0]) if records else None
 
     def put(self, key: bytes, value: bytes) -> int:
-        """Returns the new revision."""
-        return int(self._call("put", {"key": key, "value": value}).result["revision"])
+        """Returns the new revision. A new key gets the mode 0644 less the user's umask."""
+        params: dict[str, object] = {"key": key, "value": value}
+        # A member of release 0.11.0 refuses the field, so it is sent only if it changes that mode.
+        if umask := user_files.umask() & _NEW_KEY_MODE:
+            params["umask"] = umask
+        return int(self._call("put", params).result["revision"])
 
     def delete(self, key: bytes) -> int:
         """Returns 1, or 0 if there was no such key."""

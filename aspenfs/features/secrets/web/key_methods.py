@@ -30,6 +30,7 @@ from aspenfs.features.kv.api import (
     no_gate,
     value_at,
 )
+from aspenfs.features.secrets.core.key_modes import DEFAULT_MODE
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
 from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
@@ -39,6 +40,7 @@ from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS, KEY_BYTES_MAX
 from aspenfs.state_machine.attribution import WritingAs
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.past_values import PastValue
+from aspenfs.state_machine.symlinks import MODE
 from aspenfs.state_machine.types import Record, prefix_end
 from aspenfs.stored.actions import DELETED, RESTORED
 from aspenfs.stored.rollback import Outcome, Span
@@ -109,6 +111,9 @@ class _KeyRequest:
     async def put(self) -> Fields:
         path = self._path(self._key)
         data = SecretValue(RAW, fields.decoded(self._given, "value")).fields()
+        new_mode = DEFAULT_MODE & ~fields.integer(self._given, "umask")
+        if new_mode != DEFAULT_MODE:  # a key without a mode has that one
+            data.attributes = lambda replaced: {} if replaced else {MODE: new_mode}
         self._authorizer.require(_READ, path)
         check_name(self._tree.space, self._key)
         response = await self._authorizer.request(SecretsOperation.UPDATE, path, data)
@@ -338,7 +343,7 @@ class _KeyRequest:
 # By name: the method, and its fields.
 METHODS: Final[Mapping[str, tuple[Callable[[_KeyRequest], Awaitable[Fields]], str]]] = {
     "get": (_KeyRequest.get, "key revision"),
-    "put": (_KeyRequest.put, "key value"),
+    "put": (_KeyRequest.put, "key value umask"),
     "delete": (_KeyRequest.delete, "key"),
     "list": (_KeyRequest.list_, "key start limit values"),
     "history": (_KeyRequest.history, "key prefix start"),
