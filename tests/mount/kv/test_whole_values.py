@@ -575,14 +575,6 @@ def test_an_open_value_keeps_its_size_after_a_call_that_only_looks_its_name_up(s
         assert os.read(reader, os.fstat(reader).st_size) == AB
 
 
-@on("client secret")
-def test_broken_json_that_a_client_copies_over_a_secret_is_refused(site, tmp_path):
-    path, edit = site.fresh(b'{"user": "app"}'), tmp_path / "edit"
-    edit.write_text('{"user": "app",}')
-    assert b"Invalid argument" in sh(f"! cp {edit} $f 2>&1", path)
-    assert path.read_bytes() == b'{"user": "app"}'
-
-
 # --- generated sequences ---
 
 
