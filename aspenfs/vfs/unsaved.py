@@ -181,7 +181,7 @@ class UnsavedWrites:
     def _waiting_writes(self, handle: Handle) -> dict[_CopyKey, list[UnsavedWrite]]:
         """Returns the unsaved writes to a handle's file, by the key of their copy."""
         accepted = handle.target.unsaved_writes()
-        # A successor inherits drafts, and repeats each WRITE that has no reply.
+        # A successor inherits drafts, and repeats each WRITE that has no reply, except an append.
         writes = [(write, handle.tree.has_values) for write in accepted]
         for write in self.running.values():
             writer = _handle_of(write)
@@ -190,7 +190,7 @@ class UnsavedWrites:
                 and writer.inode == handle.inode
                 and not any(it.check is write.check for it in accepted)
             ):
-                writes.append((write, True))
+                writes.append((write, not writer.target.appends))
         writes_by_key = dict[_CopyKey, list[UnsavedWrite]]()
         for write, is_inheritable in writes:
             if writer := _handle_of(write):

@@ -212,6 +212,20 @@ def test_a_lock_whose_directory_is_not_known_stops_the_renames_of_containers_in_
     run(test)
 
 
+def test_a_write_that_a_successor_repeats_after_the_loss_has_still_waited():
+    async def test(hosts):
+        scene = await Scene().start(hosts, b"files")
+        fs = scene.fs
+        handles = [
+            (await fs.files.create(scene.app, name, 0o666, os.O_WRONLY, USER))[0] for name in (b"x", b"y")
+        ]
+        fs.jobs.take_over(handles[:1])
+        await scene.lose()
+        assert stopped({fh: fs.jobs.check(CONTAINER, fh) for fh in handles}) == {handles[0]}
+
+    run(test)
+
+
 def test_a_descriptor_keeps_the_error_until_it_is_locked():
     async def test(hosts):
         scene = await Scene().start(hosts, b"files")

@@ -118,17 +118,17 @@ def test_only_the_lines_of_a_log_that_was_rotated_away_in_the_outage_are_kept(me
     assert member.sh("cat files/stays.log") == OUTPUT
 
 
-def test_a_crash_keeps_the_bytes_of_a_file_and_raises_no_warning_for_a_key_that_is_stored(member, host):
-    jobs = Jobs(host, {"files/crashed.log": "shell", "kv/crashed": "shell"})
+def test_a_crash_keeps_the_bytes_of_appends_and_raises_no_warning_for_a_key_that_is_stored(member, host):
+    jobs = Jobs(host, {"files/crashed.log": "shell", "kv/crashed": "shell", "kv/crashed.log": "shell"})
     assert wait_for(lambda: member.sh("cat files/crashed.log") == "0\n")
     host.aspen("sync")
     cut_off(host)
     jobs.go_on()
-    assert wait_for(lambda: len(list(folder_of(host.state).glob("*/*"))) == 2)
+    assert wait_for(lambda: len(list(folder_of(host.state).glob("*/*"))) == 3)
     host.crash()
     host.network.mend()
-    assert wait_for(lambda: len(jobs.ended()) == 2)
+    assert wait_for(lambda: len(jobs.ended()) == 3)
     assert member.sh("cat kv/crashed files/crashed.log") == OUTPUT + "0\n"
-    assert cause_of(host, "writes_lost").endswith(": files/crashed.log")
-    assert wait_for(lambda: len(list(folder_of(host.state).glob("*/*"))) == 1)
-    assert kept_on(host) == {"files/crashed.log.append": REST}
+    assert cause_of(host, "writes_lost").endswith(": files/crashed.log, kv/crashed.log")
+    assert wait_for(lambda: len(list(folder_of(host.state).glob("*/*"))) == 2)
+    assert kept_on(host) == {"files/crashed.log.append": REST, "kv/crashed.log.append": REST}
