@@ -311,3 +311,22 @@ def test_a_loss_stops_only_its_jobs_unsynced_writes_to_another_file(thread, is_t
         assert await scene.refused([partial(file.sync, False)]) != [None] or not is_stopped
 
     run(test)
+
+
+def test_an_open_that_waits_until_the_names_have_aged_still_has_its_name():
+    async def test(hosts):
+        scene = await Scene().start(hosts, b"files")
+        fs = scene.fs
+        inode = (await fs.lookups.lookup(scene.app, b"a"))[0]
+        open_file = scene.host.tree.open
+
+        async def late_open(*arguments):
+            for _ in range(30):
+                await fs.tick()
+            return await open_file(*arguments)
+
+        scene.host.tree.open = late_open
+        fh, _, _ = await fs.files.open(inode, os.O_WRONLY, USER)
+        assert fs.handles[fh].name == (scene.app, b"a")
+
+    run(test)
