@@ -18,6 +18,7 @@ from tests.support.coherence.locks import CUT_OFF_S, lock, take_lapsed
 from tests.support.trees.subject import User
 
 SHELL, HOLDER, CHILD, TEE, OTHER, CONTAINER, THREAD, HIDDEN = 10, 11, 12, 13, 20, 30, 21, 0
+RUNTIME = 29  # it has started the container, from outside
 USER = User(1000, 1000)
 
 
@@ -33,7 +34,8 @@ class Processes(Callers):
             TEE: (TEE, SHELL, SHELL),
             OTHER: (OTHER, 1, OTHER),
             THREAD: (OTHER, 1, OTHER),
-            CONTAINER: (CONTAINER, 1, CONTAINER),
+            CONTAINER: (CONTAINER, RUNTIME, RUNTIME),
+            RUNTIME: (RUNTIME, 1, RUNTIME),
         }
         self.contained = {CONTAINER}
 
@@ -44,7 +46,7 @@ class Processes(Callers):
         return self.table[thread][2] if thread in self.table else 0
 
     def is_contained(self, thread):
-        return thread in self.contained
+        return thread in self.contained and thread in self.table
 
     def has_ended(self, pid):
         return pid not in self.table
@@ -107,7 +109,7 @@ class Scene:
         return [result and type(result) for result in await together(*calls)]
 
     def checks(self):
-        return {thread: self.fs.jobs.check(thread) for thread in (*self.processes.table, HIDDEN)}
+        return {thread: self.fs.jobs.check(thread) for thread in {*self.processes.table, HIDDEN} - {RUNTIME}}
 
 
 def stopped(checks):
@@ -152,6 +154,9 @@ JOB = {SHELL, HOLDER, CHILD, TEE}
     ("holder", "ended", "is_closed", "waiting", "later"),
     [
         pytest.param(HOLDER, (), False, {*JOB, CONTAINER, HIDDEN}, JOB, id="usual"),
+        pytest.param(
+            HOLDER, [CONTAINER], False, {*JOB, CONTAINER, HIDDEN}, JOB, id="the container has ended"
+        ),
         pytest.param(
             HOLDER, [THREAD], False, {*JOB, CONTAINER, HIDDEN}, JOB, id="a writing thread has ended"
         ),

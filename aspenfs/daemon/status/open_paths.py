@@ -6,7 +6,6 @@ from aspenfs.daemon.status.requests import InodePaths
 from aspenfs.lru import Lru
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.handles import Handle
-from aspenfs.vfs.last_lines import LineWriter
 
 _REMEMBERED_MAX: Final = 4096
 
@@ -14,7 +13,7 @@ _REMEMBERED_MAX: Final = 4096
 class OpenPaths:
     def __init__(self, filesystem: FileSystem) -> None:
         self._filesystem = filesystem
-        # Maps a handle to its path as first found. After an outage the kernel may lose its directory's name.
+        # Maps a handle to its path as first found, before other hosts' renames of its directories.
         self._paths: Lru[Handle, bytes] = Lru(_REMEMBERED_MAX)
 
     def of(self, handle: Handle) -> bytes:
@@ -26,7 +25,5 @@ class OpenPaths:
         self._paths.keep(handle, path)
 
     def _find(self, handle: Handle) -> bytes:
-        if isinstance(handle.target, LineWriter):
-            return f"{handle.tree.name}/{handle.target.label}".encode()
         secret_names = self._filesystem.lookups.secret_names.items() if handle.tree.has_values else ()
         return InodePaths(self._filesystem.inodes, secret_names).of(*handle.name or (handle.inode, b""))

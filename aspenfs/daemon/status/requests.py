@@ -527,4 +527,4 @@ class InodePaths:
             with suppress(errors.AspenError):
                 for parent, name in tree.inotify.places_of(ino):
                     return inodes.inode_of(tree, parent), name
-        return None
+        return inodes.names.former_directories.get(inode)

@@ -14,12 +14,15 @@ from dataclasses import dataclass
 from typing import Final
 
 from aspenfs.limits import ABSENT_NAMES_MAX
+from aspenfs.lru import Lru
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.kernel.ageing import LONG_TICKS, SHORT_TICKS, WALK_TICKS, Record
 from aspenfs.vfs.kernel.coherence import Coherence
 from aspenfs.vfs.ledger import Tables
 
 Name = tuple[int, bytes]  # a directory, and a name in it
+
+_FORMER_DIRECTORIES_MAX: Final = 1024
 
 CACHED: Final = "cached"  # the kernel may use it without a LOOKUP
 OUTDATED: Final = "outdated"  # the kernel may still use it, but another host has changed it
@@ -81,6 +84,8 @@ class KernelNames:
         self._absent_count = 0
         self._any_absent_until = 0  # until this tick, the kernel may have absent names that have no record
         self.directories: dict[int, Name] = table("paths.directories")
+        # Maps the directories that have last left `directories` to their names, for the paths in messages.
+        self.former_directories: Lru[int, Name] = Lru(_FORMER_DIRECTORIES_MAX)
         # Maps a directory to the number of its children in `directories`, while it has any.
         self.subdirectory_counts = Counter(parent for parent, _ in self.directories.values())
         # Holds the ABSENT names of a single node that others can join, until they end.
@@ -299,6 +304,7 @@ class KernelNames:
         """Records that the kernel has no name for a directory any more."""
         if (name := self.directories.pop(inode, None)) is None:
             return
+        self.former_directories.keep(inode, name)
         if (left := self.subdirectory_counts.pop(name[0]) - 1) > 0:
             self.subdirectory_counts[name[0]] = left
         if (entry := self.get(name)) is not None and entry.state == DORMANT:
