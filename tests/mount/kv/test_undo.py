@@ -5,6 +5,7 @@ import os
 
 import pytest
 
+from aspenfs import errors
 from aspenfs.access.core.fields import time_ns
 from aspenfs.client.connection import ControlClient
 from aspenfs.host.paths import choose_socket
@@ -172,3 +173,25 @@ def test_a_branchs_push_creation_and_deletion_are_undone_unless_it_has_moved(nod
         assert node.sh("git ls-remote forge/app.git topic").encode()[:40] == (old or b"")
     node.aspen("forge", "set", "app", "--protect", "main")
     assert "git restore" in refusal(node, undo_branch("app", b"refs/heads/main", one, two))
+
+
+def test_a_rollback_that_the_users_own_closed_folder_refuses_names_the_chmod(node):
+    node.sh(f"install -d -o {NOBODY} 'kv/my own'; install -d -m 700 kv/roots")
+    as_user = f"setpriv --reuid={NOBODY} --regid={NOBODY} --clear-groups"
+    node.sh(f"cd kv; {as_user} sh -c 'echo 1 > my\\ own/k'")
+    first, _ = changed(node, f"{as_user} chmod 644 'my own'")
+
+    def roll_back(folder):
+        with (
+            acting_as(NOBODY, []),
+            ControlClient(str(choose_socket({}, NOBODY, str(node.state))), timeout_s=DEADLINE_S) as client,
+        ):
+            return list(client.stream("kv.rewind", key=folder, before=first))
+
+    with pytest.raises(errors.AccessDenied, match=r"may not roll back 'kv/roots/'$"):
+        roll_back(b"roots/")
+    with pytest.raises(errors.AccessDenied, match="run `chmod") as refusal:
+        roll_back(b"my own/")
+    node.sh(f"{as_user} {str(refusal.value).split('`')[1]}")
+    outcomes = roll_back(b"my own/")
+    assert node.sh("stat -c %a 'kv/my own'") == "755\n", outcomes

@@ -9,6 +9,7 @@ Unlike `tree/rights.py`, this takes the past of folders from the history, so it 
 """
 
 import os
+import shlex
 import stat
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
@@ -20,12 +21,13 @@ from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.kv.service.rewind_plan import Reset, RewindPlan, folders_above
 from aspenfs.features.kv.service.timeline import Step, Timeline, is_folder, is_in, name_of
 from aspenfs.features.kv.tree.attributes import CREATOR, MAKER, directory_ownership, file_ownership
-from aspenfs.features.kv.tree.rights import KeyRights, UserAccess
+from aspenfs.features.kv.tree.rights import KeyRights, UserAccess, directories_of
 from aspenfs.host.local_user import LocalUser, Ownership
 from aspenfs.state_machine.endings import ELSEWHERE
 from aspenfs.state_machine.history import lasting
 from aspenfs.state_machine.keys import FOLDERS, KEYS
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Record, prefix_end
+from aspenfs.vfs.values.paths import levels
 
 _HIDDEN: Final = "a name that is hidden from you has changed in it"
 _UNREADABLE: Final = "you could not read it at all times since"
@@ -39,10 +41,26 @@ def require_path(rights: KeyRights, user: LocalUser, name: bytes) -> None:
     """Raises AccessDenied unless the user may use the path of a rollback now. This reads no history."""
     access = UserAccess(rights, user)
     access.by_policy(name, SecretsOperation.READ).require()
-    if rights.view.is_read_only or not access.finds(name.removesuffix(b"/")):
+    if rights.view.is_read_only:
         raise access.denied("roll back", name)
+    if not access.finds(name.removesuffix(b"/")):
+        raise errors.AccessDenied(f"{access.denied('roll back', name)}{_remedy(rights, user, name)}")
     if not rights.view.shows_owners:
         raise errors.AccessDenied("--before needs root on a mount with uid=, gid= or umask=")
+
+
+def _remedy(rights: KeyRights, user: LocalUser, name: bytes) -> str:
+    """Returns the end of a message that names the chmod, if the path's first closed folder is the user's."""
+    for prefix in directories_of(name.removesuffix(b"/") + b"/"):
+        ownership = rights.ownership(rights.space.marker(prefix))
+        if not rights.view.allows(user, os.X_OK, ownership):
+            if ownership.uid != user.uid or not rights.view.shows_owners:
+                return ""
+            path = os.fsdecode(b"/".join([b"kv", *(level.name for level in levels(prefix))]))
+            return (
+                f": your own folder is closed to you. In the mount, run `chmod u+x {shlex.quote(path)}` first"
+            )
+    return ""
 
 
 class RewindRights:
