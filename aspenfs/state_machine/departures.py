@@ -1,18 +1,32 @@
 """Marks the keys that mv(1) copies elsewhere and removes, as in `mv kv/password secrets/secret/`.
 
 Without the mark, which `endings.py` reads, they would count as deleted, and their history would keep its
-readers. Both kv/ and secrets/keys/ set it.
+readers. Both kv/ and secrets/keys/ set it. Keys with a lease are not copied to other keys at all.
 """
 
 from collections import deque
 from typing import Final
 
+from aspenfs import errors
+from aspenfs.state_machine import leases
 from aspenfs.state_machine.endings import LEAVES
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Operation, Record, merge, set_attributes
 
 _DEPARTURES_MAX: Final = 16  # keys and directories that mv(1) may be copying at once
+
+
+def refuse_leased(store: Store, path: bytes) -> None:
+    """Raises NotSupported, at which mv(1) gives up, if a key at or below `path` has a lease. Its copy would
+    be permanent.
+    """
+    key = KEYS + path.removesuffix(b"/")
+    rows = store.all_rows()
+    if leases.any_attached(rows, key, key + b"\0") or leases.any_attached(rows, key + b"/", key + b"0"):
+        raise errors.NotSupported(
+            "cannot move keys with a lease by copying them: they would become permanent"
+        )
 
 
 class Departures:
@@ -23,8 +37,12 @@ class Departures:
         # Each has the prefix of the store's keys that may leave, and the revision at the refusal.
         self._expected = deque[tuple[bytes, int]](maxlen=_DEPARTURES_MAX)
 
-    def expect(self, path: bytes) -> None:
-        """Records that mv(1) is about to copy and remove a key, or the keys of a directory's prefix."""
+    def expect(self, path: bytes, *, to_keys: bool) -> None:
+        """Records that mv(1) is about to copy and remove a key, or the keys of a directory's prefix. With
+        `to_keys` the copies are keys too, and it raises as `refuse_leased`.
+        """
+        if to_keys:
+            refuse_leased(self._store, path)
         prefix = path.removesuffix(b"/") + b"/" if path else b""
         self._expected.appendleft((KEYS + prefix, self._store.revision))
 

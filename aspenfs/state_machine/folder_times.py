@@ -8,7 +8,8 @@ below it. The first key of `a/b/` may thus bring the name `b` into `a/`, and the
 
 A folder has this row from its first change until it vanishes, and a rename moves the row along. The rows have
 no events. The operation TOUCH reports what the rows cannot show: a time that a user sets, a rename over an
-existing name, or a sealed row in which a secret is marked as deleted.
+existing name, or a sealed row in which a secret is marked as deleted. From level 13 on, a TOUCH without a
+folder gives the time of the entry's new name, in place of the command's.
 
 These rules are part of the log's format.
 """
@@ -20,7 +21,7 @@ from typing import Final, NamedTuple
 from aspenfs.state_machine import folder_renames, keys, levels
 from aspenfs.state_machine.folder_renames import FolderRename
 from aspenfs.state_machine.state import Effect, State, internal
-from aspenfs.state_machine.types import NO_ATTRIBUTES, Event, Operation, Record, RowLookup, prefix_end
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Event, Operation, Record, RowLookup, prefix_end, touch
 
 _ROWS: Final = b"e/"
 _SET_TIME: Final = "mtime"
@@ -47,6 +48,11 @@ def read(rows: RowLookup, folder: bytes) -> FolderTime | None:
         return None
     changed_ns = int.from_bytes(row.value, "big")
     return FolderTime(int(row.attributes.get(_SET_TIME, changed_ns)), changed_ns)
+
+
+def dated(time_ns: int) -> Operation:
+    """Returns the operation by which a new key's folder gets the time of its creation, from level 13 on."""
+    return touch(b"", time_ns)
 
 
 class _Folder(NamedTuple):
@@ -92,10 +98,11 @@ class _Folder(NamedTuple):
 class _Changes:
     """Works out the rows for the events of one entry. `state` is the state before that entry."""
 
-    def __init__(self, state: State, index: int, time_ns: int) -> None:
+    def __init__(self, state: State, index: int, time_ns: int, dated_ns: int) -> None:
         self._state = state
         self._index = index
         self._time_ns = time_ns
+        self._dated_ns = dated_ns  # the time of the change, which is `time_ns` or earlier
         self._deleted = set[bytes]()
         self._written = set[_Folder]()  # the folders below which the entry has written a row
         self._renamed: FolderRename | None = None
@@ -188,8 +195,8 @@ class _Changes:
     def _stamped(self, row: Record | None, mtime_ns: int | None = None) -> Record:
         """Returns a row with a later time than `row`, also if this proposer's clock lags behind the last."""
         former_ns = 0 if row is None else int.from_bytes(row.value, "big")
-        is_ahead = 0 <= former_ns - self._time_ns < _AHEAD_NS_MAX
-        changed_ns = former_ns + 1 if is_ahead else self._time_ns
+        is_ahead = self._dated_ns <= former_ns < self._time_ns + _AHEAD_NS_MAX
+        changed_ns = former_ns + 1 if is_ahead else self._dated_ns
         attributes = NO_ATTRIBUTES if mtime_ns is None else {_SET_TIME: mtime_ns}
         return internal(self._index, keys.pack_u64(changed_ns), attributes)
 
@@ -198,9 +205,14 @@ def recorded(
     state: State, index: int, events: Sequence[Event], time_ns: int, touches: Sequence[Operation] = ()
 ) -> list[Effect]:
     """Returns the effects on the times of folders of the `events` and `touches` of entry `index`."""
-    if time_ns <= 0 or levels.in_force(state) < levels.FOLDER_TIMES:
+    level = levels.in_force(state)
+    if time_ns <= 0 or level < levels.FOLDER_TIMES:
         return []
-    changes = _Changes(state, index, time_ns)
+    dated_ns = time_ns
+    for _, name, mtime_ns in touches:
+        if not name and mtime_ns is not None and level >= levels.DATED_NAMES:
+            dated_ns = min(mtime_ns, time_ns)
+    changes = _Changes(state, index, time_ns, dated_ns)
     for event in events:
         changes.note(event)
     changes.stamp_folders()

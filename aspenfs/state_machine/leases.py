@@ -74,6 +74,12 @@ def attached(state: State, lease: int) -> Iterator[bytes]:
         yield key[len(prefix) :]
 
 
+def any_attached(state: State, start: bytes, end: bytes) -> bool:
+    """Whether a key in [start, end) has a lease. Its time grows with the leases, and not with those keys."""
+    prefixes = [keys.attached_prefix(lease.lease) for lease in all_leases(state)]
+    return any(any(state.items(prefix + start, prefix + end)) for prefix in prefixes)
+
+
 def is_of_user(state: State, lease: int) -> bool:
     """Whether a lease belongs to a user. A daemon's own leases have a key outside `k/` and `l/`."""
     prefix = keys.attached_prefix(lease)

@@ -15,12 +15,12 @@ class InodeTable[T]:
     """Numbers a tree's files and directories from a counter, and keeps them until the kernel forgets them.
 
     Items with equal `key` share one inode, which keeps the first of them. A number is never reused. An
-    inode that has lost its key to another one (`move`) keeps its item.
+    inode that has lost its key to another one (`move`) keeps its item. `offset` is `Mount.ino_offset`.
     """
 
-    def __init__(self, root: T, key: Callable[[T], Hashable] = lambda item: item) -> None:
+    def __init__(self, root: T, key: Callable[[T], Hashable] = lambda item: item, *, offset: int) -> None:
         self._key = key
-        self._last = ROOT_INO
+        self._last = ROOT_INO + offset
         # `_items` maps an inode number to its item, and `_numbers` an item's key to the number. Entries come
         # with `number` or `adopt`, and go with `forget`.
         self._items = {ROOT_INO: root}

@@ -9,7 +9,9 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.kv.tree.tree import KVTree
+from aspenfs.state_machine import levels
 from aspenfs.state_machine.types import Event
+from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
 from aspenfs.vfs.tree import SetAttr
 from aspenfs.vfs.values.files import O_DRAFT, KeyChange
 from tests.support.coherence.hosts import POLL_S, Hosts, HostStore, run, together
@@ -317,5 +319,38 @@ def test_a_rename_replaces_a_key_that_has_taken_the_place_of_a_users_new_one() -
         await a.store.barrier()
         await a.mounted.rename(b"tmp", b"f")
         assert await b.keys() == {b"f": b"saved"}
+
+    with_places(test)
+
+
+@pytest.mark.parametrize("call", ["create", "mkdir", "write", "chmod"])
+def test_a_change_that_an_exchange_of_its_folder_overtakes_lands_in_that_folder(call: str) -> None:
+    async def test(hosts: Hosts, a: Place, b: Place, c: Place) -> None:
+        await b.store.require_level(levels.FOLDER_GENERATIONS)
+        for name in b"live", b"new":
+            await b.mounted.mkdir(name)
+            await b.mounted.create(name + b"/f", name)
+        await a.store.barrier()
+        folder = (await a.mounted.stat(b"live")).ino
+        file = await a.mounted.open(b"live/f")
+        file.request = 1  # as from a kernel; a client's write also compares the key's last revision
+        calls = {
+            "create": lambda: a.tree.mknod(folder, b"g", 0o644, 0, CALLER),
+            "mkdir": lambda: a.tree.mkdir(folder, b"d", 0o755, CALLER),
+            "write": lambda: file.write(0, b"LIVE"),
+            "chmod": lambda: a.tree.setattr(folder, SetAttr(mode=0o700), User()),
+        }
+        a.store.paused = True
+        await b.tree.rename(1, b"new", 1, b"live", RENAME_EXCHANGE)
+        exchanged = b.store.revision
+
+        async def resume() -> None:
+            await until(lambda: len(hosts.log) > exchanged)
+            a.store.go_on()
+
+        await together(calls[call], resume)
+        await b.store.barrier()
+        rows = b.store.range(b"d/", b"d0") + b.store.range(b"k/", b"k0")
+        assert {key[2:].split(b"/")[0] for key, row in rows if row.mod_revision > exchanged} == {b"new"}
 
     with_places(test)

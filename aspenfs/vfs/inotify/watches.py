@@ -307,12 +307,29 @@ class Watches:
     def _report_change(self, place: Place, old: Entry | None, new: Entry | None, *, is_name: bool) -> None:
         """Adds the events for a change that the kernel has not made, of a name or of an inode itself."""
         inode, _ = place
-        if old and new and (_is_same_file(old, new) or not is_name):  # the file itself has changed
+        if old and new and not is_name and self._is_moved_folder(inode, old, new):
+            self._report_moved_folder(inode, new)
+        elif old and new and (_is_same_file(old, new) or not is_name):  # the file itself has changed
             self._add_edit(place, _event_kinds(old, new))
         elif new and not is_name and stat.S_ISREG(new.mode):  # a secret returns with its old inode
             self._add_edit(place, _WRITE_EVENTS)
         elif is_name and inode in self._watched:
             self._report_replacement(place, old, new)
+
+    def _is_moved_folder(self, inode: int, old: Entry, new: Entry) -> bool:
+        """Whether a watched folder of keys has another path. Its number follows from that, or is unknown."""
+        is_watched_folder = self.tree.has_keys and stat.S_ISDIR(new.mode) and inode in self._watched
+        return is_watched_folder and old.number != new.number and 0 not in (old.number, new.number)
+
+    def _report_moved_folder(self, inode: int, entry: Entry) -> None:
+        """Adds the event MOVE_SELF. The move ends at the folder's true name, where the kernel then has it."""
+        ino = self.ino(inode)
+        target = NOWHERE
+        with suppress(errors.AspenError):  # it has been removed since
+            parent = self.tree.parent_of(ino)
+            if parent != ino and (path := self.source.path_of(ino)):
+                target = self._place(parent, path[-1])
+        self.pending.append(InotifyEvent("move", NOWHERE, entry.mode, target, inode))
 
     def _report_move(self, source: Change, target: Change, *, is_own: bool) -> None:
         """Adds the event for a rename, unless the kernel has raised it, and moves the unsent events to the

@@ -113,7 +113,8 @@ def test_a_file_and_a_directory_report_their_own_changes_and_their_end(folder):
         folder.change("mv other d/moved", "MOVE_SELF [other]", "MOVED_TO d/moved/")
         folder.change("ln d/a d/moved/twin; echo 1 > d/a", "CLOSE_WRITE other/twin")
     else:
-        folder.change("mv other d/moved", "DELETE_SELF [other]", "CREATE d/moved/")
+        folder.change("mv other d/moved", "MOVE_SELF [other]", "CREATE d/moved/")
+        folder.change("echo 1 > d/moved/later", "CLOSE_WRITE other/later")
 
 
 def test_the_removal_of_a_directory_does_not_overtake_that_of_its_files(folder):

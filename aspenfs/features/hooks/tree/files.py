@@ -86,7 +86,7 @@ class HookFiles:
         self._mount = mount or Mount()
         self._subjects = subjects
         self._last_inherited = SUBDIRECTORY  # the numbers up to this one are those of earlier daemons
-        self._numbers = itertools.count(SUBDIRECTORY + 1)
+        self._numbers = itertools.count(SUBDIRECTORY + self._mount.ino_offset + 1)
         self._inos: dict[bytes, int] = {}
         self._names: dict[int, bytes] = {}
         self._drafts: dict[bytes, _Text] = {}
@@ -185,7 +185,7 @@ class HookFiles:
     def adopt(self, described: Mapping[int, bytes], last_ino: int) -> None:
         self._names = dict(described)
         self._inos = {name: ino for ino, name in described.items()}
-        self._last_inherited = max(SUBDIRECTORY, last_ino)
+        self._last_inherited = max(SUBDIRECTORY + self._mount.ino_offset, last_ino)
         self._numbers = itertools.count(self._last_inherited + 1)
 
     def reopen(self, ino: int, description: bytes | tuple[Any, ...]) -> OpenFile:

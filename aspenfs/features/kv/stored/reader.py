@@ -85,6 +85,13 @@ def _xattrs(record: Record | None) -> Mapping[bytes, bytes]:
     return {name: attributes.xattr_value(record, name) for name in attributes.xattr_names(record)}
 
 
+def _xattr(record: Record | None, name: bytes) -> bytes | None:
+    if record is not None:
+        with suppress(errors.NoAttribute):
+            return attributes.xattr_value(record, name)
+    return None
+
+
 class KeyFile(Node):
     def __init__(self, keys: KeysReader, key: bytes) -> None:
         self._rows = keys.rows
@@ -106,9 +113,12 @@ class KeyFile(Node):
     def xattrs(self) -> Mapping[bytes, bytes]:
         return _xattrs(self._record())
 
+    def xattr(self, name: bytes) -> bytes | None:
+        return _xattr(self._record(), name)
+
     def entry(self, name: bytes) -> Entry:
         record = self._record()
-        xattrs = [pair for pair in _xattrs(record).items() if not pair[0].startswith(b"user.aspen.")]
+        xattrs = list(_xattrs(record).items())
         target = record.value if attributes.is_symlink(record) else b""
         return Entry(name, self.attr, tuple, lambda: [inline_extent(record.value)], target, xattrs)
 
@@ -143,6 +153,9 @@ class KeyDirectory(Node):
 
     def xattrs(self) -> Mapping[bytes, bytes]:
         return _xattrs(self._keys.space.marker(self._inode.prefix))
+
+    def xattr(self, name: bytes) -> bytes | None:
+        return _xattr(self._keys.space.marker(self._inode.prefix), name)
 
     def entry(self, name: bytes = KIND) -> Entry:
         return Entry(name, self.attr, self._entries)

@@ -67,7 +67,7 @@ class HistoryTree(Tree):
         self._mount = mount
         self._nodes: dict[int, _Node] = {}
         self._numbers: dict[_Node, int] = {}
-        self._last_ino = self.root
+        self._last_ino = self.root + mount.ino_offset
 
     # --- nodes ---
 

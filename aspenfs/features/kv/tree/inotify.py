@@ -13,6 +13,8 @@ from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, creation
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
 from aspenfs.features.kv.tree.listing import kept_names, list_names
 from aspenfs.lru import Lru
+from aspenfs.state_machine import folder_renames
+from aspenfs.state_machine.folder_renames import FolderRename
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import Event, Record
 from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, Change, ChangeSource, Entry, Place
@@ -52,6 +54,10 @@ class KeyChanges(ChangeSource):
         mode, uid, gid = attributes.directory_ownership(stored, self._space.uid, self._space.gid)
         return Entry(0, mode, (), (uid, gid))
 
+    def _own_entry(self, prefix: bytes, marker: Record | None) -> Entry:
+        """Returns a directory's entry for its own watchers. Its number changes when it gets another path."""
+        return self._directory_entry(marker)._replace(number=zlib.crc32(prefix) + 1)
+
     def _resolve(self, ino: int, name: bytes) -> _Target:
         """Returns the key in the store, and the prefix, that a place may stand for."""
         inode = self._inodes.by_ino.get(ino)
@@ -70,7 +76,8 @@ class KeyChanges(ChangeSource):
     def _stored_entry(self, ino: int, name: bytes) -> Entry | None:
         key, prefix = self._resolve(ino, name)
         if prefix is not None and self._space.is_directory(prefix):
-            return self._directory_entry(self._space.marker(prefix))
+            marker = self._space.marker(prefix)
+            return self._own_entry(prefix, marker) if name == ITSELF else self._directory_entry(marker)
         return None if key is None else self._file_entry(self._space.store.get(key))
 
     async def entry(self, ino: int, name: bytes) -> Entry | None:
@@ -135,9 +142,19 @@ class KeyChanges(ChangeSource):
             prefix = key[len(MARKERS) :]
             yield from self._marker_changes(prefix, record, previous)
         else:
+            if key == folder_renames.ROW and record is not None:
+                yield from self._moved_directories(FolderRename.unpacked(record.value), watched)
             return
         if record is None or previous is None:
             yield from self._ancestor_changes(prefix, revision, watched, is_creation=record is not None)
+
+    def _moved_directories(self, rename: FolderRename, watched: Container[int]) -> Iterator[Change]:
+        """Yields the changes of the directories that have followed a rename."""
+        for prefix, inode in self._inodes.directories.items():
+            if inode.ino in watched and (former := rename.counterpart(MARKERS + prefix)):
+                marker = self._space.marker(prefix)
+                old = self._own_entry(former[len(MARKERS) :], marker)
+                yield Change(inode.ino, ITSELF, old, self._own_entry(prefix, marker))
 
     def _key_changes(self, key: bytes, record: Record | None, previous: Record | None) -> Iterator[Change]:
         """Yields the change of a key's name in its directory, and that of its own inode."""
@@ -151,13 +168,17 @@ class KeyChanges(ChangeSource):
         self, prefix: bytes, marker: Record | None, previous: Record | None
     ) -> Iterator[Change]:
         """Yields the change of a directory's own inode, and that of its name in its parent."""
-        old = self._directory_entry(previous)
+        own_old = self._own_entry(prefix, previous)
         if marker is None:
             # The directory stays if it has keys, so `_ancestor_changes` decides whether its name goes.
-            yield Change(self._directory_ino(prefix), ITSELF, old, None)
+            yield Change(self._directory_ino(prefix), ITSELF, own_old, None)
+            for inode in self._space.watched.below.get(prefix, ()):
+                if inode.removed:  # `FolderFollower` has taken its prefix from it
+                    yield Change(inode.ino, ITSELF, own_old, None)
             return
+        yield Change(self._directory_ino(prefix), ITSELF, own_old, self._own_entry(prefix, marker))
+        old = self._directory_entry(previous)
         new = self._directory_entry(marker)
-        yield Change(self._directory_ino(prefix), ITSELF, old, new)
         if path := list(levels(prefix)):  # the root has no parent
             last = path[-1]
             yield Change(self._directory_ino(last.parent), last.name, old, new)

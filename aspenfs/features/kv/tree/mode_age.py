@@ -56,13 +56,6 @@ def new_mode(seen_revision: int, now_ns: int = 0) -> dict[str, int | bytes | str
     return {MODE_ID: f"{seen_revision}.{now_ns}"}
 
 
-def is_renamed_marker(former: Record, attributes: Attributes) -> bool:
-    """Whether a marker with these attributes is what a rename of its directory has made of `former`."""
-    has_seen_former = str(attributes.get(MODE_ID, "")).startswith(f"{former.mod_revision}.")
-    is_same = all(attributes.get(name) == former.attributes.get(name) for name in (MODE, UID, GID, MTIME))
-    return has_seen_former and is_same
-
-
 def was_always_public(marker: Record) -> bool:
     """Whether everybody could list a directory for as long as it has had this marker."""
     mode = int_attribute(marker.attributes, MODE, DIRECTORY_MODE)

@@ -6,6 +6,7 @@ Each change is one transaction, whose compares verify what was looked up. It is 
 import os
 
 from aspenfs import errors
+from aspenfs.features.kv.tree import generations
 from aspenfs.features.kv.tree.attributes import (
     CTIME,
     FILE_MODE,
@@ -15,6 +16,7 @@ from aspenfs.features.kv.tree.attributes import (
     ORIGIN,
     SYMLINK,
     TYPE,
+    int_attribute,
     is_symlink,
     origin_of,
     times,
@@ -143,8 +145,9 @@ async def _make(
     key = KEYS + user_key
     attributes = attributes | swap_mark(key)
     change = TxnPart([absent(key), *no_directory(prefix)], [put(key, value, 0, attributes)])
+    created_ns = int_attribute(attributes, CTIME if CTIME in attributes else MTIME, 0)  # a copy has a ctime
     with space.inodes.creating(key) as creation:
-        result = await space.commit(together(change, space.arriving(directory, space.clock.time_ns())))
+        result = await space.commit(together(change, space.creating(directory, created_ns)))
     if result is None:
         return None
     inode = creation.inodes.get(result.revision)
@@ -177,7 +180,8 @@ async def make_directory(
         change = TxnPart(compares, [put(MARKERS + prefix, b"", 0, attributes)])
         now = space.clock.time_ns()
         if await space.commit(together(change, space.arriving(directory, now))) is not None:
-            inode = space.directory_inode(prefix)
+            # Another host may have renamed the parent by now.
+            inode = space.directory_inode(space.child(directory, name).directory or prefix)
             inode.changed_ns = 0  # its times are those of the marker
             inode.absent = False
             return inode
@@ -222,7 +226,11 @@ async def rmdir(space: KeySpace, parent: int, name: bytes) -> None:
         prefix = entry.prefix
         if not space.is_removable(prefix):
             raise errors.DirectoryNotEmpty(name)
-        change = together(removing(space, prefix), TxnPart([], [delete(MARKERS + prefix)]))
+        operations = [delete(MARKERS + prefix)]
+        if generations.was_renamed(space.store, prefix):
+            # A job that has followed a former release here must not see the next one that gets this name.
+            operations += generations.advancing(space.store, prefix)
+        change = together(removing(space, prefix), TxnPart([], operations))
         end = prefix_end(KEYS + prefix)[len(KEYS) :]
         parent_change = space.leaving(directory, prefix, end, space.clock.time_ns())
         with space.inodes.changing((), (prefix,)):

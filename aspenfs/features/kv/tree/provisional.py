@@ -4,18 +4,14 @@ Until then such a file is *provisional*: it is only in the inode table, and only
 shows its name. If somebody else creates the key meanwhile, the file stands for that key.
 """
 
-from collections.abc import Sequence
-
 from aspenfs import errors
-from aspenfs.features.kv.tree.attributes import OPENED, directory_ownership
+from aspenfs.features.kv.tree.attributes import OPENED, directory_ownership, int_attribute
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, Plan
-from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace, TxnPart, no_directory, together
-from aspenfs.features.kv.tree.mode_age import is_renamed_marker
+from aspenfs.features.kv.tree.key_space import KeySpace, TxnPart, no_directory, together
 from aspenfs.features.kv.tree.namespace import resolve
-from aspenfs.limits import KEY_BYTES_MAX
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.swap_files import swap_mark
-from aspenfs.state_machine.types import NO_ATTRIBUTES, Attributes, Event, Record, absent, put
+from aspenfs.state_machine.types import NO_ATTRIBUTES, Attributes, Record, absent, put
 from aspenfs.vfs.tree import Caller
 
 
@@ -91,50 +87,11 @@ async def create(space: KeySpace, wanted: Plan, record: Record) -> int:
     change = TxnPart(
         [absent(wanted.key), *no_directory(prefix)], [put(wanted.key, record.value, 0, record.attributes)]
     )
+    opened_ns = int_attribute(record.attributes, OPENED, space.clock.time_ns())
     with space.inodes.creating(wanted.key):
-        result = await space.commit(together(change, space.arriving(directory, space.clock.time_ns())))
+        result = await space.commit(together(change, space.creating(directory, opened_ns)))
     space.mount.drop_attributes(directory.ino)
     return 0 if result is None else result.revision
-
-
-def follow_directories(space: KeySpace, events: Sequence[Event]) -> None:
-    """Moves the provisional files along with another mount's rename of a directory above them. Otherwise
-    `make > d/out` would store nothing after `mv d e`, and the shell would ignore that error.
-    """
-    new_prefixes = _renamed_directories(events)
-    for inode in list(space.inodes.provisional.values()) if new_prefixes else ():
-        wanted = inode.plan
-        if wanted is None:
-            continue  # a file that this loop has moved has taken its name
-        old_prefix = max(filter(wanted.prefix.startswith, new_prefixes), key=len, default=None)
-        if old_prefix is None:
-            continue
-        new_prefix = new_prefixes[old_prefix]
-        key = KEYS + new_prefix + wanted.key.removeprefix(KEYS + old_prefix)
-        prefix = new_prefix + wanted.prefix.removeprefix(old_prefix)
-        if len(key) <= len(KEYS) + KEY_BYTES_MAX:
-            space.inodes.move_plan(inode, wanted._replace(key=key, prefix=prefix))
-
-
-def _renamed_directories(events: Sequence[Event]) -> dict[bytes, bytes]:
-    """Maps the former prefix of each directory that a revision has renamed to its new one.
-
-    A rename deletes the markers and puts them in the same order. Each keeps its attributes, except that the
-    age of its mode becomes the revision of the former marker.
-    """
-    markers = [event for event in events if event.key.startswith(MARKERS)]
-    arrivals = [(key, record.attributes) for key, record, _ in markers if record is not None]
-    new_prefixes = {}
-    for old_key, record, previous in markers:
-        if record is not None or previous is None:
-            continue
-        for arrival in arrivals:
-            new_key, attributes = arrival
-            if is_renamed_marker(previous, attributes):
-                new_prefixes[old_key.removeprefix(MARKERS)] = new_key.removeprefix(MARKERS)
-                arrivals.remove(arrival)
-                break
-    return new_prefixes
 
 
 def abandon(space: KeySpace, inode: FileInode) -> None:

@@ -5,7 +5,7 @@ import hashlib
 import msgpack
 
 from aspenfs import errors
-from aspenfs.features.kv.tree import provisional
+from aspenfs.features.kv.tree import generations, provisional
 from aspenfs.features.kv.tree.attributes import MAKER, directory_ownership
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, Plan
 from aspenfs.features.kv.tree.tree import KVTree
@@ -118,22 +118,33 @@ class KvScope:
         """Returns the bytes by which `resolve` finds an inode on any member, or nothing.
 
         The first byte is the kind: "d" for a directory, "f" for a file, "p" for a provisional file, and "u"
-        for an unlinked file that is parked.
+        for an unlinked file that is parked. If its folder has a generation, "g" and that come before it.
         """
         inodes = self._space.inodes
         inode = inodes.by_ino.get(ino)
         if isinstance(inode, DirectoryInode) and inodes.directories.get(inode.prefix) is inode:
-            return b"d" + inode.prefix
+            return self._generation(inode.prefix) + b"d" + inode.prefix
         if isinstance(inode, FileInode) and inode.key is not None and inodes.files.get(inode.key) is inode:
             target = b"" if inode.target is None else b"l" + inode.target
-            return b"f" + inode.created.to_bytes(8, "big") + hashlib.sha256(target).digest()[:8] + inode.key
+            file = inode.created.to_bytes(8, "big") + hashlib.sha256(target).digest()[:8] + inode.key
+            return self._generation(inode.key[len(KEYS) :]) + b"f" + file
         if isinstance(inode, FileInode) and inode.plan is not None and inode.orphan is not None:
             plan = inode.plan
             attributes = inode.orphan.attributes.items()
             settings = {name: value for name, value in attributes if isinstance(value, int) or name == MAKER}
-            return b"p" + bytes(msgpack.packb((plan[1:], settings)))  # its place gives the key
+            fields = bytes(msgpack.packb((plan[1:], settings)))  # its place gives the key
+            return self._generation(plan.prefix) + b"p" + fields
         description, record = self._unparked.get(ino, (b"", None))
         return description if isinstance(inode, FileInode) and inode.orphan is record else b""
+
+    def _generation(self, path: bytes) -> bytes:
+        """Returns the beginning of the description of a key or a prefix."""
+        generation = self._space.generation(generations.folder_of(path))
+        return b"g" + generation.to_bytes(8, "big") if generation else b""
+
+    def _require_generation(self, path: bytes, generation: bytes) -> None:
+        if generation != self._generation(path):
+            raise errors.Stale("a folder on this path was renamed")
 
     async def park(self, ino: int, row: bytes, ttl_ms: int) -> bytes:
         """Keeps an unlinked file for `ttl_ms` under the new key `row`, so that another member can open it.
@@ -162,18 +173,23 @@ class KvScope:
         return ino
 
     def resolve(self, description: bytes) -> int:
+        generation = description[:9] if description.startswith(b"g") else b""
+        description = description.removeprefix(generation)
         if description.startswith(b"d"):
+            self._require_generation(description[1:], generation)
             return self._space.directory_inode(description[1:]).ino
         if description.startswith(b"p"):
             fields, attributes = msgpack.unpackb(description[1:])
-            return provisional.plan_again(self._space, Plan(b"", *fields), attributes).ino
+            plan = Plan(b"", *fields)
+            self._require_generation(plan.prefix, generation)
+            return provisional.plan_again(self._space, plan, attributes).ino
         if description.startswith(b"u"):
             return self._unpark(description)
         key = description[17:]  # after "f", 8 bytes of the creation, and 8 of the link target's digest
         if (record := self._space.store.get(key)) is not None:
             is_new = key not in self._space.inodes.files
             ino = self._space.inodes.file(key, record).ino
-            if self.describe(ino) == description:
+            if self.describe(ino) == generation + description:
                 return ino
             if is_new:
                 self.tree.forgotten(ino)

@@ -2,7 +2,8 @@
 
 No event was reported for those changes. Most inodes need none, because each use compares them with the store.
 For files whose keys are gone the events are read from the history. Open files follow a rename, and the others
-keep their last content, since a bind mount may lead to them.
+keep their last content, since a bind mount may lead to them. A directory that was renamed in the pause
+gives ESTALE (`folder_follower.py`).
 """
 
 from bisect import bisect_left
@@ -10,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
 from aspenfs import errors
+from aspenfs.features.kv.tree.folder_follower import FolderFollower
 from aspenfs.features.kv.tree.inodes import Description, FileInode
 from aspenfs.features.kv.tree.key_space import KeySpace
 from aspenfs.features.kv.tree.rename import follow_renames
@@ -20,7 +22,11 @@ from aspenfs.vfs.values.paths import levels, place_of
 
 
 def adopt(
-    space: KeySpace, described: Mapping[int, Description], last_ino: int, opened: Iterable[int]
+    space: KeySpace,
+    follower: FolderFollower,
+    described: Mapping[int, Description],
+    last_ino: int,
+    opened: Iterable[int],
 ) -> None:
     """Implements `Tree.adopt`. `opened` are the inodes that have open files."""
     inodes = space.inodes
@@ -34,7 +40,9 @@ def adopt(
     inodes.adopt_orphans(space.orphans)
     for file in set(inodes.provisional.values()) - files:
         inodes.abandon(file)
+    follower.adopted()
     with suppress(errors.Diverged, errors.Corrupt):  # every cache is invalidated after the repair
+        files.difference_update(follower.drop_missed())
         space.find_new_directories(space.inherited_markers)
         for prefix, directory in inodes.directories.items():
             directory.absent = not space.is_directory(prefix)

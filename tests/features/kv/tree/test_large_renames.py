@@ -4,7 +4,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.kv.tree.inodes import creation
-from aspenfs.features.kv.tree.rename import RENAME_KEYS_MAX, UNDECLARED_ROWS_MAX
+from aspenfs.features.kv.tree.rename import RENAME_KEYS_MAX
 from aspenfs.limits import MIB, TXN_OPS_MAX
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.endings import moved_from, renamed_to
@@ -46,6 +46,7 @@ def test_a_thousand_keys_move_in_one_revision_and_one_more_is_exdev():
 def test_the_history_knows_where_each_key_went_also_after_compaction(flags):
     async def test(kv):
         await fill(kv, b"old")
+        await kv.store.require_level(levels.FOLDER_RENAMES)
         await fill(kv, b"new", RENAME_KEYS_MAX if flags else 0)
         await kv.tree.rename(kv.tree.root, b"old", kv.tree.root, b"new", flags)
         renamed = kv.store.revision
@@ -71,14 +72,18 @@ def test_the_history_knows_where_each_key_went_also_after_compaction(flags):
     run(test)
 
 
-def test_beside_older_members_a_large_directory_is_exdev():
+@pytest.mark.parametrize("leased", [b"old", b"old/z/last"])
+@pytest.mark.parametrize(("count", "size"), [(RENAME_KEYS_MAX, 1), (3, MIB // 2)])
+def test_a_folder_with_a_leased_key_is_not_left_to_mv(leased, count, size):
     async def test(kv):
-        kv.store.is_only_member = False
-        await fill(kv, b"old", UNDECLARED_ROWS_MAX)
-        await kv.mounted.rename(b"old", b"new")
-        await kv.mounted.create(b"new/one more")
+        for number in range(count):
+            await kv.store.txn([], [put(b"k/old/%d" % number, bytes(size))])
+        lease = await kv.store.lease_grant(60_000)
+        await kv.store.txn([], [put(b"k/" + leased, b""), put(b"k/older", b"", lease)])
         with pytest.raises(errors.CrossTree):
-            await kv.mounted.rename(b"new", b"third")
-        assert kv.store.level < levels.FOLDER_RENAMES
+            await kv.mounted.rename(b"old", b"new")
+        await kv.store.txn([], [put(b"k/" + leased, b"", lease)])
+        with pytest.raises(errors.NotSupported):
+            await kv.mounted.rename(b"old", b"new")
 
     run(test)

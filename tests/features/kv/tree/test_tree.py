@@ -245,11 +245,7 @@ def test_revision_version_and_lease_are_attributes() -> None:
         lease = await kv.store.lease_grant(60_000)
         await kv.store.txn([], [put(b"k/f", b"2", lease)])
         assert await tree.getxattr(ino, b"user.aspen.lease") == str(lease).encode()
-        assert set(await tree.listxattr(ino)) == {
-            b"user.aspen.revision",
-            b"user.aspen.version",
-            b"user.aspen.lease",
-        }
+        assert await tree.listxattr(ino) == []  # rsync(1) would fail to set them
         await kv.mounted.append(b"f", b"3")
         after = kv.store.get(b"k/f")
         assert after is not None

@@ -98,7 +98,12 @@ async def test_a_stream_refuses_a_seek_to_what_it_has_dropped(node: Node, topics
 @alone
 async def test_a_mount_of_topics_alone_shows_the_space_of_the_disk(node: Node, topics: Topics) -> None:
     usage = Usage(4096, 100, 50, 0, 0)
-    assert await TopicsTree(topics, Mock(clock=node.clock, usage=lambda: usage)).statfs() == usage
+    assert (
+        await TopicsTree(
+            topics, Mock(clock=node.clock, usage=lambda: usage, mount=Mock(ino_offset=0))
+        ).statfs()
+        == usage
+    )
 
 
 @alone
