@@ -122,8 +122,37 @@ def test_a_bind_mount_is_no_local_file_system_even_without_netdev(tmp_path):
     rewritten = {"srv-client.mount", "srv-my\\x20site.mount"}
     assert {file.name for file in early.glob("*.mount")} == rewritten
     assert "Before=remote-fs.target" in (early / "srv-client.mount").read_text()
-    assert {file.name for file in (early / "local-fs.target.requires").iterdir()} == rewritten
+    assert {file.name for file in early.glob("local-fs.target.requires/*.mount")} == rewritten
     assert {folder.stem for folder in late.glob("*.mount.d")} == {*rewritten, "srv-netdev.mount"}
+
+
+def test_no_line_that_waits_for_the_mount_is_a_local_file_system(tmp_path):
+    (tmp_path / "link").symlink_to("/mnt/a-b/files")
+    dependents = {
+        "tmpfs /srv/www/cache tmpfs": "/srv/www/cache",  # before the line that it depends on
+        "/srv/www/images /srv/images none bind": "/srv/images",
+        "tmpfs /srv/images/small tmpfs size=1M": "/srv/images/small",
+        "LABEL=scratch /mnt/a-b/files/scratch/ ext4 defaults 0 2": "/mnt/a-b/files/scratch",
+        f"tmpfs {tmp_path}/link/linked tmpfs defaults": "/mnt/a-b/files/linked",
+        "/mnt//a-b/files/disk.img /srv/image ext4 loop": "/srv/image",
+        "overlay /srv/merged overlay ro,x-systemd.requires-mounts-for=/srv/www": "/srv/merged",
+        "tmpfs /srv/by_unit tmpfs x-systemd.after=srv-www.mount": "/srv/by_unit",
+        "tmpfs /srv/by_service tmpfs x-systemd.requires=aspenfs@mnt-other.service": "/srv/by_service",
+        "tmpfs /srv/www/lazy tmpfs x-systemd.automount": "/srv/www/lazy",
+    }
+    others = [
+        "/mnt/a-b/files/www /srv/www none bind,_netdev",
+        "/dev/vda1 / ext4 defaults 0 1",
+        "/dev/vda2 /srv ext4 defaults 0 2",
+        "/dev/vda3 none swap sw",
+        "tmpfs /srv/www-cache tmpfs defaults",
+    ]
+    early, _, late = generate(tmp_path, "\n".join([*dependents, *others]))
+    units = list(early.glob("*.mount"))
+    assert {unit.name for unit in units} == set(map(systemd.mount_unit, dependents.values()))
+    assert not any("local-fs.target" in unit.read_text() for unit in units)
+    assert "ext4 defaults,_netdev 0 2" in (late / "aspenfs-dependents.fstab").read_text()  # it is still checked
+    assert "DefaultDependencies=no" in (late / "srv-www-lazy.automount.d/aspenfs.conf").read_text()
 
 
 def test_the_mount_unit_fails_with_advice_if_the_service_has_lost_its_mount(place, monkeypatch, capsys):

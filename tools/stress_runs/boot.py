@@ -61,6 +61,13 @@ BINDS = """
 /mnt/aspen/files/app /srv/app none bind,_netdev 0 0
 /mnt/aspen/files/app /srv/habit none bind 0 0
 """
+# Local file systems inside the mount, and below a bind mount of it.
+INNER_MOUNTS = """
+tmpfs /mnt/aspen/files/inner tmpfs defaults 0 0
+tmpfs /srv/app/cache tmpfs defaults 0 0
+tmpfs /srv/app/lazy tmpfs x-systemd.automount 0 0
+/srv/app/cache /srv/cache none bind 0 0
+"""
 HOOK = "#!/bin/sh -e\nid -un > /mnt/aspen/files/app/hooked\n"
 
 SET_UP = """
@@ -208,6 +215,19 @@ def binds(box: Container) -> None:
     box.sh(f"systemctl start {UNIT}")
     follow_advice(host, "app.service", "srv-app.mount", "srv-habit.mount")
     check_bound()
+
+
+def inner(box: Container) -> None:
+    """local file systems inside the mount and below a bind mount, through two reboots"""
+    host = with_unit(box)
+    box.write("/etc/fstab", BINDS + INNER_MOUNTS)
+    box.sh("mkdir /srv/app /srv/habit /srv/cache; cd /mnt/aspen/files; mkdir inner app/cache app/lazy")
+    for _ in range(2):  # the second shutdown has these mounts
+        host.check_shutdown()
+        for path in ("/mnt/aspen/files/inner", "/srv/app/cache", "/srv/cache"):
+            box.sh(f"findmnt --types tmpfs {path}")
+        box.sh("systemctl is-active local-fs.target; systemd-analyze verify default.target --man=no")
+    assert "ordering cycle" not in box.console.read_text(errors="replace") + box.sh("journalctl")
 
 
 def follow_advice(host: Host, *names: str) -> None:
@@ -514,7 +534,7 @@ def full_disk(box: Container) -> None:
 STEPS: dict[str, Callable[[Container], None]] = {
     step.__name__: step
     for step in (
-        *(unit, binds, options, takeover, confined, watchdog, mistakes),
+        *(unit, binds, inner, options, takeover, confined, watchdog, mistakes),
         *(habits, late_unit, fstab, minority, client, disasters, full_disk),
     )
 }
