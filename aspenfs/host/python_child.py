@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any, Final
 
-from aspenfs.host import installation_guard
+from aspenfs.host import import_path, installation_guard
 
 _NAMES: Final = ("PATH", "HOME", "TMPDIR", "TZ", "LANG")  # of the variables that Python and libraries need
 _PREFIXES: Final = ("PYTHON", "LC_", "LD_", "MALLOC_", "OPENSSL_", "CRYPTOGRAPHY_")
@@ -25,11 +25,12 @@ def prepare(module: str, *arguments: object, variables: Sequence[str] = (), **op
     installation_guard.check()
     prefixes = *_PREFIXES, *variables
     environ = {
-        name: value for name, value in os.environ.items() if name in _NAMES or name.startswith(prefixes)
+        name: value for name, value in environment().items() if name in _NAMES or name.startswith(prefixes)
     }
     if environ.get("PYTHONPATH"):
         environ["PYTHONPATH"] = ":".join(map(os.path.abspath, environ["PYTHONPATH"].split(":")))
-    return {"args": [*module_command(module), *map(str, arguments)], "env": environ, **_APART, **options}
+    command = [*module_command(import_path.__name__), module, *map(str, arguments)]
+    return {"args": command, "env": environ, **_APART, **options}
 
 
 def prepare_bare(
@@ -45,7 +46,16 @@ def prepare_bare(
     return {"args": [*python_command(module), *map(str, arguments)], "env": {}, **_APART, **options}
 
 
+def environment() -> dict[str, str]:
+    """Returns this process's variables, without Python's own if it ignores them, as the Debian package does."""
+    if not sys.flags.ignore_environment:
+        return dict(os.environ)
+    return {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
+
+
 def module_command(module: str) -> list[str]:
+    """Returns the command that runs a module. Start it with `environment`."""
+    # Not -I: after a downgrade, the package of an earlier release finds keepers and daemons by these words.
     return [sys.executable, "-P", "-m", module]
 
 

@@ -151,6 +151,25 @@ def host_settings(host: Host) -> None:
     assert host.sh(f"{PYTHON} -c 'import site; print(site.ENABLE_USER_SITE)'") == "False"
 
 
+def python_variables(host: Host) -> None:
+    """an application's variables for Python reach its programs, and steer no process of the package"""
+    host.box.write("/srv/vendor/click.py", "raise SystemExit('the click of an application')")
+    host.box.write("/srv/vendor/sitecustomize.py", "open('/run/steered', 'w')")
+    variables = "export PYTHONPATH=/srv/vendor PYTHONHOME=/usr PYTHONINSPECT=1"
+    host.sh("aspen topic create jobs; echo job | aspen topic publish jobs")
+    for command in ("run --watch /etc/hostname -- {}", "lock job -- {}", "topic consume jobs -g g --exec '{}'"):
+        said = host.sh(f"{variables}; aspen {command.format('printenv PYTHONPATH PYTHONHOME')}")
+        assert "/srv/vendor\n/usr" in said, said
+    host.sh(f"""
+        {variables}
+        aspen init other /mnt/other --state-dir /srv/other --listen 127.0.0.1:7423
+        aspen --state-dir /srv/other restart
+        aspen --state-dir /srv/other secrets init >/dev/null
+        umount /mnt/other
+        [ ! -e /run/steered ]
+    """)
+
+
 def housekeeping(host: Host) -> None:
     """updatedb skips the mount, and needrestart leaves it alone after an update of a library"""
     host.apt(f"install --no-install-recommends {HOUSEKEEPERS}")
@@ -383,6 +402,7 @@ def run(arguments: argparse.Namespace) -> int:
     steps = [
         install,
         host_settings,
+        python_variables,
         housekeeping,
         moved_state,
         *([] if arguments.no_upgrades else [upgrade, failed_restart]),
