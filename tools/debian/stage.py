@@ -49,7 +49,8 @@ def write_system_files(root: Path) -> None:
     for copy in copies():
         path, content = root / debian_path(copy.path), copy.text.encode()
         if path.is_relative_to(pages):
-            path, content = path.with_name(f"{path.name}.gz"), gzip.compress(content, mtime=0)
+            path = path.with_name(f"{path.name}.gz")
+            content = gzip.compress(content, compresslevel=9, mtime=0)  # Debian's policy wants that level
         write(path, content, copy.mode)
     (root / CONFIGURATION).mkdir(parents=True)
 
