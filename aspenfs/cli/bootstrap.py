@@ -34,7 +34,7 @@ from aspenfs.daemon.mount_options import (
 )
 from aspenfs.daemon.state_lock import StateLock, is_serving
 from aspenfs.fuse import mounts
-from aspenfs.host import identity
+from aspenfs.host import identity, presence
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemClock, SystemEntropy
 
@@ -204,7 +204,7 @@ def refuse_existing_node(directory: StateDirectory, mountpoint: str, *, joining:
             "aspen ticket create lets others join; another node needs another --state-dir",
             name="AlreadyExists",
         )
-    remains = [name for name in _NODE_FILES if (path / name).exists()]
+    remains = [name for name in _NODE_FILES if presence.exists(path / name)]
     begun = _is_interrupted_join(path, remains)
     if remains and not (begun and joining):
         advice = "move them away, or name another --state-dir"
@@ -266,7 +266,7 @@ class StateDirectorySetup:
     def __init__(self, directory: StateDirectory) -> None:
         self._path = directory.path
         self._kept = False
-        self._made = [path for path in (self._path, *self._path.parents) if not path.exists()]
+        self._made = [path for path in (self._path, *self._path.parents) if not presence.exists(path)]
         self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._before = {entry.name for entry in self._path.iterdir()}
         self._lock = StateLock.acquire(directory)

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from aspenfs.client.connection import ControlClient
 from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.host import presence
 
 _IN_SNAPSHOT: Final = re.compile(r"^\.snapshots/[^/]+/")
 _LINKS_MAX: Final = 40  # symbolic links in one path, as in Linux
@@ -92,13 +93,18 @@ def _may_be_relative(
     folder = os.path.join(here, tree)
     if not now.in_cluster(here):  # perhaps another cluster's mount
         target = now.in_cluster(os.path.realpath(folder))
-        return os.path.lexists(given) and target != tree and (destroys or bool(target))
+        if target == tree or not (destroys or target):
+            return False
+        try:
+            return presence.exists(given, follow_symlinks=False)
+        except PermissionError:  # a user can inherit a directory that they cannot enter
+            return False
     if _IN_SNAPSHOT.sub("", now.in_cluster(folder)) == tree:
         return False  # at the top of the cluster or of a snapshot, both meanings are the same
     is_whole_tree = os.path.normpath(given) == tree
     if destroys and is_whole_tree and now.in_cluster(here) != tree:
         return True  # that is too much to destroy on a guess
-    exists = any(os.path.lexists(view.shown(folder)) for view in (now, *views))
+    exists = any(presence.exists(view.shown(folder), follow_symlinks=False) for view in (now, *views))
     return exists or is_in_trash(now.in_cluster(folder))
 
 

@@ -16,6 +16,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
+from aspenfs.host import presence
 from aspenfs.limits import GIB, HEADROOM_BYTES, HEADROOM_PARTS, MIB
 from aspenfs.seams import Clock
 
@@ -48,7 +49,7 @@ class Headroom:
         self._admits_until_ns = 0
         self._room_bytes = 0
         self._disk_bytes = 0
-        self._is_recorded = (directory / FILE_NAME).exists()
+        self._is_recorded = presence.exists(directory / FILE_NAME)
         self._has_been_left = self._is_recorded
         self.size_bytes = 0
         self.room_bytes()

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from aspenfs.host import identity
+from aspenfs.host import identity, presence
 
 _NAME: Final = "waiting.json"
 _SHOWN_MAX: Final = 20  # a message has no more paths
@@ -62,5 +62,5 @@ def write(state_dir: Path, files: FileList | None) -> None:
     path = state_dir / _NAME
     if files is not None:
         identity.write_file(path, json.dumps(files._asdict()).encode() + b"\n")
-    elif path.exists():
+    elif presence.exists(path):
         identity.remove_file(path)

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from aspenfs.errors import Corrupt, IdentityLost, InvalidArgument
-from aspenfs.host import state_json
+from aspenfs.host import presence, state_json
 from aspenfs.host.disk import FULL_ERRNOS, sync_directory
 from aspenfs.limits import PEER_PREVIOUS_NONCES_MAX
 from aspenfs.seams import Entropy
@@ -265,7 +265,7 @@ def write_file(path: Path, data: bytes) -> None:
 
 
 def _has_files(directory: Path) -> bool:
-    return directory.is_dir() and any(directory.iterdir())
+    return presence.is_dir(directory) and any(directory.iterdir())
 
 
 def remove_file(path: Path) -> None:

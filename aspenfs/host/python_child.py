@@ -47,7 +47,7 @@ def prepare_bare(
 
 
 def environment() -> dict[str, str]:
-    """Returns this process's variables, without Python's own if it ignores them, as the Debian package does."""
+    """Returns this process's variables, but not Python's own if it ignores them, as in the package."""
     if not sys.flags.ignore_environment:
         return dict(os.environ)
     return {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}

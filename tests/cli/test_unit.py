@@ -151,7 +151,7 @@ def test_no_line_that_waits_for_the_mount_is_a_local_file_system(tmp_path):
     units = list(early.glob("*.mount"))
     assert {unit.name for unit in units} == set(map(systemd.mount_unit, dependents.values()))
     assert not any("local-fs.target" in unit.read_text() for unit in units)
-    assert "ext4 defaults,_netdev 0 2" in (late / "aspenfs-dependents.fstab").read_text()  # it is still checked
+    assert "ext4 defaults,_netdev 0 2" in (late / "aspenfs-dependents.fstab").read_text()  # for fsck
     assert "DefaultDependencies=no" in (late / "srv-www-lazy.automount.d/aspenfs.conf").read_text()
 
 

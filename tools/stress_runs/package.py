@@ -157,7 +157,11 @@ def python_variables(host: Host) -> None:
     host.box.write("/srv/vendor/sitecustomize.py", "open('/run/steered', 'w')")
     variables = "export PYTHONPATH=/srv/vendor PYTHONHOME=/usr PYTHONINSPECT=1"
     host.sh("aspen topic create jobs; echo job | aspen topic publish jobs")
-    for command in ("run --watch /etc/hostname -- {}", "lock job -- {}", "topic consume jobs -g g --exec '{}'"):
+    for command in (
+        "run --watch /etc/hostname -- {}",
+        "lock job -- {}",
+        "topic consume jobs -g g --exec '{}'",
+    ):
         said = host.sh(f"{variables}; aspen {command.format('printenv PYTHONPATH PYTHONHOME')}")
         assert "/srv/vendor\n/usr" in said, said
     host.sh(f"""

@@ -29,7 +29,7 @@ from aspenfs.daemon import last_mount
 from aspenfs.daemon.mount_options import given_options, join_options
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.choices import Choices
-from aspenfs.host import identity
+from aspenfs.host import identity, presence
 from aspenfs.host.paths import StateDirectory
 
 
@@ -251,7 +251,7 @@ def _chosen(
     if keys == "-":
         raise click.UsageError("--keys must be a regular file, because a repeated run reads it")
     keys = os.path.abspath(keys)
-    if before.is_initializing and keys != before.keys and any(map(os.path.exists, (keys, before.keys))):
+    if before.is_initializing and keys != before.keys and any(map(presence.exists, (keys, before.keys))):
         advice = f"repeat this command with --keys {before.keys}"
         raise Failure("an interrupted run used a different file for the key shares", advice=advice)
     shares = SHARES if chosen.shares is None else chosen.shares

@@ -16,7 +16,7 @@ from aspenfs.crypto.age.keys import KEYS_BYTES_MAX, read_identities, secret_text
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.features.secrets.cli.key_places import require_outside_mounts
 from aspenfs.features.secrets.core.key_shares import shares_in
-from aspenfs.host import identity, user_files
+from aspenfs.host import identity, presence, user_files
 
 
 def new_key() -> str:
@@ -27,7 +27,7 @@ def check_new(file: Path, *closed: str | Path) -> None:
     """Raises Failure unless the file can be created, outside all mounts and the `closed` directories."""
     advice = "name a new file on this host's own disk with --keys FILE"
     require_outside_mounts(file, advice)
-    if os.path.lexists(file):
+    if presence.exists(file, follow_symlinks=False):
         raise Failure(f"{file} exists, and is never overwritten", advice=advice, name="AlreadyExists")
     if any(file.resolve().is_relative_to(Path(directory).resolve()) for directory in closed):
         raise Failure(f"{file} would be stored with the data that it protects", advice=advice)
@@ -49,7 +49,7 @@ def write(file: Path, cluster: str, made: Mapping[str, Any], *, with_key: bool =
 
 
 def shares(file: Path) -> list[str]:
-    return shares_in(user_files.read_text(file, KEYS_BYTES_MAX)) if file.exists() else []
+    return shares_in(user_files.read_text(file, KEYS_BYTES_MAX)) if presence.exists(file) else []
 
 
 def _public_keys(file: Path) -> set[str]:

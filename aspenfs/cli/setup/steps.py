@@ -37,7 +37,7 @@ from aspenfs.features.secrets.cli.access import read_recipient
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.choices import Choices
 from aspenfs.features.setup.service.openers import KEY_END, node_of, opener_path
-from aspenfs.host import echo, identity, systemd, user_files
+from aspenfs.host import echo, identity, presence, systemd, user_files
 from aspenfs.host.directory_lock import locked_directory
 from aspenfs.host.paths import StateDirectory
 
@@ -49,7 +49,9 @@ TRADE: Final = "anyone who gets this host's disk, or an image of it, can read al
 
 def backup_recipients(directory: StateDirectory) -> list[str]:
     file = directory.path / RECIPIENTS_FILE
-    return [*map(str, read_recipients(user_files.read_text(file, KEYS_BYTES_MAX)))] if file.exists() else []
+    if not presence.exists(file):
+        return []
+    return [*map(str, read_recipients(user_files.read_text(file, KEYS_BYTES_MAX)))]
 
 
 def ensure_mounted(
@@ -185,7 +187,7 @@ class HostSetup:
         chosen = self._chosen
         file = Path(self._chosen.keys)
         status = self._call_secrets("read", "sys/seal-status")
-        is_lost = status["initialized"] and chosen.is_initializing and not file.exists()
+        is_lost = status["initialized"] and chosen.is_initializing and not presence.exists(file)
         if is_lost or not status["initialized"]:
             keys_file.check_new(file, self._directory.path)
             self._save_choices(is_initializing=True, written=str(file))
@@ -222,7 +224,7 @@ class HostSetup:
         if not self._call_secrets("read", "sys/seal-status")["sealed"]:
             return
         cause = "the secrets are sealed on this host"
-        if ticket or self._key.exists():
+        if ticket or presence.exists(self._key):
             try:
                 self._call("setup.unseal", file=str(self._key), recipient=self._recipient(), ticket=ticket)
                 return
@@ -236,13 +238,13 @@ class HostSetup:
 
     def _recipient(self) -> str:
         """Returns the public half of this host's unseal key, which it makes if there is none."""
-        if not self._key.exists():
+        if not presence.exists(self._key):
             identity.write_file(self._key, keys_file.new_key().encode())
         return read_recipient(self._key)
 
     def _retire_key(self) -> None:
         """Sets aside a key that may have been revoked after a theft. Older backups may still need it."""
-        if self._key.exists():
+        if presence.exists(self._key):
             self._key.rename(f"{self._key}.{self._recipient()[KEY_END]}.old")
 
     def _arrange_unsealing(self) -> list[str]:
@@ -263,10 +265,11 @@ class HostSetup:
             return ["unseal="] if self._running.of_features["unseal"] else []
         self.notes["secrets"] = f"unsealed at boot by {file}; so {TRADE}"
         self._key = Path(file)
-        is_ours = self._key.parent == self._host_files or not self._key.exists()
+        is_ours = self._key.parent == self._host_files or not presence.exists(self._key)
         if is_ours:  # an administrator's own key is left as it is
             # The cluster does not know this key, so it may have been revoked and must not come back.
-            if self._key.exists() and self._recipient()[KEY_END] not in [name[KEY_END] for name in own_paths]:
+            known_keys = [name[KEY_END] for name in own_paths]
+            if presence.exists(self._key) and self._recipient()[KEY_END] not in known_keys:
                 self._retire_key()
             recipient = self._recipient()
             path = opener_path(self._network.name, node, recipient)
@@ -292,7 +295,7 @@ class HostSetup:
         """Returns the cluster's recipients of backups. Only a cluster that has none gets a new key."""
         if not (recipients := cluster_recipients.read(self._settings)):
             file = Path(self._chosen.keys)
-            is_written = self._chosen.written == str(file) and os.path.exists(file)
+            is_written = self._chosen.written == str(file) and presence.exists(file)
             if not shared and not is_written:
                 keys_file.check_new(file, self._directory.path)
                 self._save_choices(written=str(file))

@@ -10,7 +10,7 @@ from aspenfs.cli.backup_timer import systemctl
 from aspenfs.console.output import Failure
 from aspenfs.daemon.boot_options import fstab_entries
 from aspenfs.daemon.mount_options import MountOptions, is_for_daemon, is_remembered, join_options
-from aspenfs.host import fstab, identity, systemd, user_files
+from aspenfs.host import fstab, identity, presence, systemd, user_files
 from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory, credentials_directory
 
 _NO_UNIT_ADVICE: Final = "pass --no-unit to skip the systemd unit, and arrange the mount at boot yourself"
@@ -70,7 +70,7 @@ def _configure(running: MountOptions) -> None:
     """Adds what the node does not remember to the unit's file, in which the last assignment wins."""
     words = [word for word in running.words if is_for_daemon(word) and not is_remembered(word)]
     file = Path(f"{host_files(running.mountpoint)}.conf")
-    old = text = file.read_text() if file.exists() else ""
+    old = text = file.read_text() if presence.exists(file) else ""
     assigned = systemd.read_variables(file)
     for variable, value, default in (
         ("ASPEN_STATE_DIR", running.state_dir, str(ROOT_STATE_DIR)),

@@ -26,7 +26,7 @@ from aspenfs.cluster.peers.frames import JoinRequest, JoinResponse, PeerFrameTyp
 from aspenfs.cluster.peers.tickets import JoinTicket
 from aspenfs.cluster.peers.tls_stream import Broken, TlsStream
 from aspenfs.errors import AspenError, InvalidArgument, PeerRefused, PeerUnreachable, ProtocolError
-from aspenfs.host import identity
+from aspenfs.host import identity, presence
 from aspenfs.host.identity import NodeIdentity
 from aspenfs.limits import (
     PEER_FRAME_BYTES_MAX,
@@ -106,7 +106,7 @@ async def join(
 
 def _prepare(directory: Path, entropy: Entropy) -> tuple[bytes, bytes]:
     """Returns the new node's log id and key (PEM), and creates them unless an earlier attempt has."""
-    if identity.read(directory) is not None or (directory / "state").exists():
+    if identity.read(directory) is not None or presence.exists(directory / "state"):
         raise errors.AlreadyExists(f"{directory} already belongs to a node: choose another state directory")
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     log_id = identity.create_log_id(directory, entropy)

@@ -18,7 +18,7 @@ from aspenfs.cluster.state.damage import StateDamage
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.pages import READABLE
 from aspenfs.errors import Closed, Corrupt, StorageError
-from aspenfs.host import recurring
+from aspenfs.host import presence, recurring
 from aspenfs.limits import DIGEST_GROWTH_BYTES_MAX, DIGEST_PERCENT, SCRUB_PERIOD_S, START_CHECK_S
 
 logger = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ def before_start(path: Path, budget_s: float = START_CHECK_S) -> StateCheckSumma
     not be opened.
     """
     file = path / "data.mdb"
-    if not file.exists() or not READABLE:
+    if not presence.exists(file) or not READABLE:
         return None
     if entry_count(str(file)) > budget_s * _ROWS_A_SECOND_MAX:
         budget_s /= _HOPELESS_SHARE

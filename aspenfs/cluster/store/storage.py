@@ -18,7 +18,7 @@ from aspenfs.cluster.store import salvage
 from aspenfs.cluster.transfer.client import reset_log
 from aspenfs.cluster.wal.log import Wal
 from aspenfs.errors import Corrupt
-from aspenfs.host import identity, state_swap
+from aspenfs.host import identity, presence, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.identity import NodeIdentity
 from aspenfs.host.state_swap import STATE_DIRECTORY, WAL_DIRECTORY
@@ -59,7 +59,7 @@ def open_storage(
     """Opens the log and the state database of a node. Blocks. `NodeStore.open` describes arguments and
     errors.
     """
-    reset_to = state_swap.recover(RealDisk(directory)) if directory.exists() else None
+    reset_to = state_swap.recover(RealDisk(directory)) if presence.exists(directory) else None
     marker = quarantine.read(directory)
     node = identity.read(directory) or identity.create(directory, name, entropy)
     disk = RealDisk(directory) if disk is None else disk

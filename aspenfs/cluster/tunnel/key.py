@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from aspenfs.errors import Corrupt
-from aspenfs.host import identity
+from aspenfs.host import identity, presence
 
 MEMBER_FILE: Final = "iroh.key"
 FORWARD_FILE: Final = "iroh-forward.key"  # Iroh takes two listeners with one key for the same one
@@ -21,7 +21,7 @@ _making: Final = threading.Lock()
 def load(path: Path) -> bytes:
     """Returns the secret key, and creates it first if there is none. Raises Corrupt."""
     with _making:
-        if not path.exists():
+        if not presence.exists(path):
             identity.write_file(path, b"%b\n" % os.urandom(32).hex().encode())
     if not re.fullmatch(rb"[0-9a-f]{64}", text := path.read_bytes().strip()):
         raise Corrupt(

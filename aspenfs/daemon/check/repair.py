@@ -41,7 +41,7 @@ from aspenfs.cluster.wal.salvage import SalvagedLog, collect_entries
 from aspenfs.cluster.wal.segments import storage_error
 from aspenfs.errors import Corrupt
 from aspenfs.features.files.core.damage import RowDescription, describe_rows, key_range, replacement_rows
-from aspenfs.host import identity, state_swap
+from aspenfs.host import identity, presence, state_swap
 from aspenfs.host.disk import RealDisk
 from aspenfs.host.identity import NodeIdentity
 from aspenfs.host.system import SystemClock, SystemEntropy
@@ -62,7 +62,7 @@ def repair_state(directory: Path, open_store: Callable[[], NodeStore]) -> Iterat
     """
     file = salvage.file_of(directory)
     node = identity.read(directory)
-    if node is None or not file.exists():
+    if node is None or not presence.exists(file):
         return
     if (broken := _find_log_damage(directory, node)) is not None:
         yield from _replace_log(directory, node, broken)
@@ -83,7 +83,7 @@ def repair_state(directory: Path, open_store: Callable[[], NodeStore]) -> Iterat
     with closing(_open_log(directory, node)) as wal:
         last = wal.last_index
     is_log_gone = not last and salvaged.index
-    if is_log_gone and (directory / identity.NODE_CERTIFICATE_FILE).exists():
+    if is_log_gone and presence.exists(directory / identity.NODE_CERTIFICATE_FILE):
         advice = f"mount its disk if that is missing; otherwise {_rejoin_advice(directory)}"
         raise Corrupt(
             state_swap.WAL_DIRECTORY, 0, "the log that the node's certificate refers to is missing", advice
@@ -122,7 +122,7 @@ def _replace_log(directory: Path, node: NodeIdentity, damage: Corrupt) -> Iterat
     remains = collect_entries(disk, state_swap.WAL_DIRECTORY, node.cluster_id, salvaged.index)
     if salvaged.is_whole and remains.base > salvaged.index:
         raise damage  # a sound state that does not belong to this log
-    has_certificate = (directory / identity.NODE_CERTIFICATE_FILE).exists()
+    has_certificate = presence.exists(directory / identity.NODE_CERTIFICATE_FILE)
     if has_certificate and not _was_surely_alone(node, salvaged, remains):
         # A member that has forgotten entries or votes must not come back.
         raise Corrupt(damage.file, damage.offset, "the log of a member is damaged", _rejoin_advice(directory))
@@ -153,7 +153,7 @@ def _write_log(directory: Path, node: NodeIdentity, salvaged: SalvagedRows, rema
             wal.append(frame.kind, frame.term, frame.index, bytes(frame.payload))
         for index in range(wal.last_index + 1, remains.last_index + 1):
             wal.append(EntryKind.NORMAL, term, index, b"")
-    if (log_id := directory / identity.LOG_ID_FILE).exists():
+    if presence.exists(log_id := directory / identity.LOG_ID_FILE):
         identity.write_file(directory / new / log_id.name, log_id.read_bytes())
     state_swap.sync_tree(disk, new)
 
@@ -191,7 +191,7 @@ def _continues(wal: Wal, salvaged: SalvagedRows) -> bool:
 
 def _is_alone(directory: Path, node: int, salvaged: SalvagedRows, wal: Wal) -> bool:
     """Whether the node is certainly the only member. A member that went on alone would split its cluster."""
-    if not (directory / identity.NODE_CERTIFICATE_FILE).exists():
+    if not presence.exists(directory / identity.NODE_CERTIFICATE_FILE):
         return True
     stored = salvaged.meta.get(CONFIGURATION)
     if stored is not None and decode_configuration(stored) != Configuration((node,)):

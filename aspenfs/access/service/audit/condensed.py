@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 
 from aspenfs.access.core.audit.chain import ChainLink, ChainVerifier, read_link
 from aspenfs.access.core.audit.repeats import JoinedReads, Record, first_time
+from aspenfs.host import presence
 
 WAITING: Final = ".waiting"
 CONDENSED: Final = ".condensed"
@@ -99,7 +100,7 @@ def condense_waiting(
         link = last_link if last_link is not None and last_link.record > known.record else known
         for source in numbered(directory, WAITING):
             target = directory / FOLDER / f"{source.stem}{CONDENSED}"
-            if not target.exists():
+            if not presence.exists(target):
                 previous_origin = origin_of(files[-1]) if files else None
                 content, link = _condense(source, link, previous_origin)
                 write_whole(target, content)

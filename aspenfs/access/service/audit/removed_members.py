@@ -22,6 +22,7 @@ from aspenfs import errors
 from aspenfs.access.service.audit import replica_space
 from aspenfs.access.service.audit.member_requests import MemberRequests
 from aspenfs.access.service.audit.replica_files import FOLDER, PIECE_BYTES, replica_of, replicas
+from aspenfs.host import presence
 from aspenfs.seams import PeerRequests
 
 log = logging.getLogger(__name__)
@@ -128,7 +129,7 @@ def _list_replicas(top: Path, known: set[int]) -> list[Any]:
     for node, replica in replicas(top).items():
         if node in known:
             continue
-        files = [file for file in replica.rglob("*") if file.is_file()]
+        files = [file for file in replica.rglob("*") if presence.is_file(file)]
         if files:
             listed.append([node, [[str(file.relative_to(replica)), file.stat().st_size] for file in files]])
     return listed

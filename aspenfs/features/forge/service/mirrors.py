@@ -35,7 +35,7 @@ from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.lfs_mirror import LfsMirror
 from aspenfs.features.forge.service.pack_cache import while_room_lasts
 from aspenfs.features.forge.service.scratch import scratch_in
-from aspenfs.host import recurring
+from aspenfs.host import presence, recurring
 from aspenfs.limits import MIB
 from aspenfs.state_machine.types import EQUAL, compare_mod_revision, delete, exists, prefix_end, put
 
@@ -279,7 +279,7 @@ class _Update:
             former_packs = set((path / "objects/pack").glob("*.pack"))
             fetch = ("fetch", "--no-tags", "--update-shallow", *self._transfer, *remotes.REFSPECS)
             await while_room_lasts(path, lambda: _git(path, *fetch))
-            if (path / "shallow").exists():
+            if presence.exists(path / "shallow"):
                 raise errors.NotSupported(remotes.SHALLOW)
             for pack in set((path / "objects/pack").glob("*.pack")) - former_packs:
                 await self._host.take_pack(self._repository, pack, copied_ns, arriving)

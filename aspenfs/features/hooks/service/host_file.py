@@ -11,6 +11,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.features.hooks.core import allowlist
 from aspenfs.features.hooks.core.allowlist import HostAllowlist
+from aspenfs.host import presence
 from aspenfs.host.mount_table import aspen_mounts
 from aspenfs.limits import MIB
 from aspenfs.text import decode_text
@@ -62,7 +63,7 @@ def check_local(path: str) -> None:
         step = os.path.normpath(os.path.join(reached, unresolved.pop(0)))
         if step in mounts:
             raise errors.NotPermitted(f"{path} is on aspenfs, where other hosts can change it: copy it")
-        if not os.path.islink(step):
+        if not presence.is_symlink(step):
             reached = step
             continue
         if (links := links + 1) > _LINKS_MAX:

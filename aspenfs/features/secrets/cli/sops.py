@@ -11,6 +11,7 @@ import re
 import resource
 import sys
 from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -26,7 +27,7 @@ from aspenfs.crypto.sops.selection import RULES, EncryptionRule
 from aspenfs.features.secrets.cli.editor import editor, private_directory, run_editor
 from aspenfs.features.secrets.cli.sops_files import write_file
 from aspenfs.features.secrets.cli.sops_keys import PLACES_HELP, identities, unwrap
-from aspenfs.host import user_files
+from aspenfs.host import presence, user_files
 from aspenfs.host.system import SystemClock, SystemEntropy
 
 _ENTROPY = SystemEntropy()
@@ -249,8 +250,9 @@ def _rules_above(name: Path) -> Path | None:
     """
     for start in (name.absolute().parent, Path.cwd()):
         for folder in (start, *start.parents):
-            if (folder / creation_rules.FILE).is_file():
-                return folder / creation_rules.FILE
+            with suppress(PermissionError):  # a user can inherit a directory that they cannot enter
+                if presence.is_file(folder / creation_rules.FILE):
+                    return folder / creation_rules.FILE
     return None
 
 
@@ -408,7 +410,7 @@ def edit(name: str, keys: Sequence[str], input_type: str | None, **choices: Any)
         source = _File.of(name, input_type)
         if name == "-":
             raise click.UsageError("stdin cannot be edited")
-        former = source.read() if os.path.lexists(name) else None
+        former = source.read() if presence.exists(name, follow_symlinks=False) else None
         if former is None:
             metadata = _metadata(name, **choices)
             plain = b""
@@ -456,7 +458,7 @@ def _replace(source: _File, former: bytes | None, data: bytes) -> None:
     """Writes the edited file. If it has changed since `former` was read, writes NAME.edited instead and
     raises Conflict.
     """
-    present = source.read() if os.path.lexists(source.name) else None
+    present = source.read() if presence.exists(source.name, follow_symlinks=False) else None
     if present != former:
         beside = f"{source.name}.edited"
         write_file(Path(beside), data, 0o644)

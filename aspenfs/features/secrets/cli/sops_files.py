@@ -6,6 +6,7 @@ import stat
 import tempfile
 from pathlib import Path
 
+from aspenfs.host import presence
 from aspenfs.host.disk import sync_directory
 
 
@@ -14,7 +15,7 @@ def write_file(path: Path, data: bytes, mode: int = 0o600) -> None:
 
     An existing file keeps its mode and owner; a new one gets `mode`.
     """
-    if path.exists() and not path.is_file():  # /dev/stdout, a pipe
+    if presence.exists(path) and not presence.is_file(path):  # /dev/stdout, a pipe
         path.write_bytes(data)
         return
     path = Path(os.path.realpath(path))

@@ -21,7 +21,7 @@ from aspenfs.access.core.router import AccessCore
 from aspenfs.cluster_time import compared
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.requests import as_root
-from aspenfs.host import conditions, identity, interfaces, recurring
+from aspenfs.host import conditions, identity, interfaces, presence, recurring
 from aspenfs.host.problem import ClusterProblem
 
 log = logging.getLogger(__name__)
@@ -64,7 +64,7 @@ class HostCertificate:
 
     async def run(self) -> None:
         # `aspen setup` replaces the daemon when it turns HTTPS on.
-        if await trio.Path(self._directory, choices.FILE_NAME).exists():
+        if await trio.to_thread.run_sync(presence.exists, self._directory / choices.FILE_NAME):
             await recurring.RENEWALS.repeat(LOOK_S, self.renew_if_due)
 
     async def renew_if_due(self) -> float | None:

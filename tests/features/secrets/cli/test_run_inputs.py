@@ -9,6 +9,8 @@ import pytest
 from aspenfs.console.output import Failure
 from aspenfs.features.secrets.cli.run.inputs import Inputs
 from aspenfs.features.secrets.cli.run.variables import Secret
+from aspenfs.features.secrets.cli.run.working_directory import path_by_link
+from tests.support.failing_stat import failing_stat
 
 
 def changes(tmp_path, *steps):
@@ -222,6 +224,11 @@ def test_the_working_directory_follows_a_link_and_its_removal_is_a_change(tmp_pa
     (tmp_path / "two/app").rmdir()
     with pytest.raises(FileNotFoundError):
         inputs.read(first)
+
+
+def test_a_link_that_an_outage_hides_is_not_taken_for_a_directory(current):
+    with failing_stat(current), pytest.raises(OSError, match="timed out"):
+        path_by_link([str(current)])
 
 
 def test_a_link_inside_a_watched_folder_cannot_move_the_program(tmp_path, current, capsys):

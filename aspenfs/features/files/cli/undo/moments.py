@@ -13,8 +13,9 @@ from functools import cached_property
 from typing import Final
 
 from aspenfs.console.mount_paths import working_directory
-from aspenfs.console.output import Failure, escape_bytes, local_time
+from aspenfs.console.output import Failure, escape_bytes, failures, local_time
 from aspenfs.features.files.cli.undo.trees import Names, Tree
+from aspenfs.host import presence
 from aspenfs.host.mount_table import MountInfo, aspen_mounts
 from aspenfs.stored.hidden_attributes import OWNERS_XATTR
 
@@ -142,7 +143,8 @@ def locate(given: str) -> tuple[History, Names]:
 
     The path need not exist. Its last name is not followed, since a symbolic link has versions too.
     """
-    path = _resolved(given)
+    with failures():
+        path = _resolved(given)
     shown = escape_bytes(os.fsencode(path))
     mounts = aspen_mounts()
     around = [mount for mount in mounts if f"{path}/".startswith(mount.mountpoint.rstrip("/") + "/")]
@@ -168,7 +170,7 @@ def _resolved(given: str) -> str:
     above, name = os.path.split(os.path.join(working_directory(), given).rstrip("/"))
     path = os.path.normpath(os.path.join(os.path.realpath(above or "/"), name))
     # The shell completes a link to a directory with a slash.
-    if given.endswith("/") and os.path.islink(path):
+    if given.endswith("/") and presence.is_symlink(path):
         target = escape_bytes(os.fsencode(os.path.realpath(path)))
         raise Failure(
             f"{given!r} is ambiguous: it can mean a symbolic link, or {target}",

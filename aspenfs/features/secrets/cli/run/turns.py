@@ -26,6 +26,7 @@ from aspenfs.console.output import Failure, escape_bytes
 from aspenfs.features.secrets.cli.run.inputs import POLL_S, InputState
 from aspenfs.features.secrets.cli.run.process import say, shown
 from aspenfs.features.secrets.cli.run.readings import place_in_cluster
+from aspenfs.host import presence
 
 _NOTICE_S: Final = 2 * POLL_S  # in which the other hosts see a line, before its failure can prompt a repair
 _LEAD: Final = b"the turn of "
@@ -50,7 +51,7 @@ class Turns:
         It only reads, so that it works in an outage.
         """
         real = Path(os.path.realpath(self._path))
-        nearest = str(real if real.exists() else real.parent)
+        nearest = str(real if presence.exists(real) else real.parent)
         if (place := place_in_cluster(nearest)) is None:
             reason = "is not on a mount of aspenfs, so other hosts cannot see it"
         elif place.is_relative_to("secrets"):

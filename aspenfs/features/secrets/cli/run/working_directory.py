@@ -14,6 +14,7 @@ from typing import NamedTuple
 from aspenfs.console.output import Failure
 from aspenfs.features.secrets.cli.run.process import EXIT_FAILED, shown
 from aspenfs.features.secrets.cli.run.readings import REFUSALS
+from aspenfs.host import presence
 
 
 class WorkingDirectory(NamedTuple):
@@ -28,8 +29,9 @@ class WorkingDirectory(NamedTuple):
         return cls(by_link, real)
 
     def to_enter(self) -> str:
+        """Raises OSError."""
         # While the former program was ending, a further deployment may have removed the directory.
-        return self.real if os.path.isdir(self.real) else self.by_link
+        return self.real if presence.is_dir(self.real) else self.by_link
 
     def enter(self) -> None:
         """Makes it this process's working directory. Raises Failure."""
@@ -61,7 +63,7 @@ def _way_through(path: Path) -> tuple[Path, Path] | None:
     """Returns a link's absolute path, and the way from its target down to the working directory."""
     try:
         link = Path(os.path.abspath(path))
-        if not link.is_symlink():
+        if not presence.is_symlink(link):
             return None
         target = os.path.realpath(link, strict=True)
         here = Path.cwd()
