@@ -136,6 +136,12 @@ def test_an_input_that_gives_wrong_variables_is_refused(tmp_path, text, variable
     assert "hush" not in refusal.value.message + refusal.value.advice
 
 
+def test_no_command_is_printed_that_would_drop_a_nul(tmp_path):
+    (tmp_path / "input").write_bytes(b"a\0b\n")
+    with pytest.raises(Failure, match="NUL"):
+        Inputs([Secret(f"{tmp_path}/input", "A")], []).first(waits=False)
+
+
 @pytest.mark.parametrize("end", [b"\n", b"\r\n"])
 def test_the_printed_command_removes_only_the_line_end_of_a_file(tmp_path, end):
     file = tmp_path / "it's mine"
