@@ -49,7 +49,7 @@ class LostFields:
         return 0
 
     async def check_rename(
-        self, authorizer: Authorizer, source: str, target: str, content: bytes, may_read: Callable[[], bool]
+        self, authorizer: Authorizer, target: str, content: bytes, may_read: Callable[[], bool]
     ) -> None:
         """Raises NotPermitted if `content` is a slip that would remove the fields of `target`.
 
@@ -58,9 +58,7 @@ class LostFields:
         if not json_text.has_brace(content) or json_text.is_json_or_lines(content):
             return
         if await self._threatens_fields(target, content, may_read):
-            # sed(1) now removes its temporary file, which has the passwords under a random name.
-            await self._versions.mark_as_copy(source)
-            await self._refuse(authorizer, "a rename over", target)
+            self._log_refusal(authorizer, "a rename over", target)
             raise errors.NotPermitted(f"{_REFUSAL}: correct the text, or remove the secret first")
 
     async def check_start(
@@ -70,7 +68,8 @@ class LostFields:
         if not json_text.has_brace(content) or json_text.can_be_completed(content):
             return
         if await self._threatens_fields(secret, content, may_read):
-            await self._refuse(authorizer, "a write to", secret)
+            await self.bring_back(authorizer, secret)
+            self._log_refusal(authorizer, "a write to", secret)
             raise errors.InvalidArgument(f"{_REFUSAL}: correct the text")
 
     async def _threatens_fields(self, secret: str, content: bytes, may_read: Callable[[], bool]) -> bool:
@@ -93,11 +92,13 @@ class LostFields:
             return ()
         return SecretValue(FIELDS, row.value[1:]).fields().keys()
 
-    async def _refuse(self, authorizer: Authorizer, change: str, secret: str) -> None:
-        """Logs a refusal, and brings the secret back if the editor has renamed it to its backup."""
-        if not await self._versions.live.has(secret):
+    async def bring_back(self, authorizer: Authorizer, secret: str) -> None:
+        """Undeletes a secret whose save is refused, if the editor has renamed it to its backup."""
+        if not await self._versions.live.has(secret) and await self._versions.is_in_use(secret):
             with authorizer.record(SecretsOperation.UPDATE, f"{self._mount}/undelete/{secret}"):
                 await self._versions.undo_set_aside(secret)
+
+    def _log_refusal(self, authorizer: Authorizer, change: str, secret: str) -> None:
         put = command_line("aspen secrets put", self._path(secret))
         advice = f"correct the text; to replace the fields on purpose, run: {put} value=@FILE"
         uid = authorizer.identity.uid

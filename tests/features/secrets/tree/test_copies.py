@@ -81,17 +81,49 @@ def test_a_deleted_copy_is_for_root_alone_even_after_another_write(with_folders,
     with_folders(main)
 
 
-def test_the_source_of_a_refused_rename_is_a_copy(with_folders) -> None:
+@pytest.mark.parametrize("cause", ["slip", "policy", "cas_required"])
+def test_the_source_of_a_refused_rename_is_a_copy(with_folders, cause) -> None:
     async def main(root: User, writer: User) -> None:
+        editor = await root.other(WRITER | {"secret/data/app/db": "read"}) if cause == "policy" else writer
         await root.write("secret/app/db", b'{"password": "1"}')
+        await root.api("update", "secret/metadata/app/db", {"cas_required": cause == "cas_required"})
+        text = b'{"password": "1",}' if cause == "slip" else b"password: 1"
         for name in ("sedX", "plain"):
-            await root.write(f"secret/app/{name}", b'{"password": "1",}')
-        with pytest.raises(errors.NotPermitted):
-            await move(root, "app/sedX app/db")
+            await editor.write(f"secret/app/{name}", text)
+        with pytest.raises((errors.NotPermitted, errors.AccessDenied, errors.InvalidArgument)):
+            await move(editor, "app/sedX app/db")
         for name in ("sedX", "plain"):
-            await root.unlink(f"secret/app/{name}")
+            await editor.unlink(f"secret/app/{name}")
         assert not await passwords_of(writer, "app/sedX")
         assert await passwords_of(writer, "app/plain")
+        await write_versions(writer, "app/sedX", b"2", b"3")
+        await move(writer, "app/plain app/sedX app/away")
+        assert text not in await passwords_of(writer, "app/sedX")
+
+    with_folders(main)
+
+
+def test_a_source_that_is_corrected_after_a_refusal_is_no_copy(with_folders) -> None:
+    async def main(root: User, writer: User) -> None:
+        await root.write("secret/app/live", b'{"password": "1"}')
+        await writer.write("secret/app/next", slip := b'{"password": "2",}')
+        with pytest.raises(errors.NotPermitted):
+            await move(writer, "app/next app/live")
+        await writer.write("secret/app/next", b"corrected")
+        await writer.unlink("secret/app/next")
+        assert await passwords_of(writer, "app/next") == {slip, b"corrected"}
+
+    with_folders(main)
+
+
+def test_a_refused_rename_marks_no_source_that_its_caller_may_not_remove(with_folders) -> None:
+    async def main(root: User, writer: User) -> None:
+        for name in ("a", "b"):
+            await root.write(f"secret/app/{name}", b"1")
+        with pytest.raises(errors.AccessDenied):
+            await move(await root.other({"secret/data/app/*": "read"}), "app/a app/b")
+        await root.unlink("secret/app/a")
+        assert await passwords_of(writer, "app/a") == {b"1"}
 
     with_folders(main)
 

@@ -101,3 +101,15 @@ def test_a_slip_at_the_end_of_a_long_text_is_refused_after_parsing_it_only_a_few
     monkeypatch.setattr(json_text, "can_be_completed", parse)
     as_root(main)
     assert sum(len(call.args[0]) for call in parse.call_args_list) < 3 * len(text)
+
+
+def test_a_rename_that_lacks_a_check_and_set_brings_back_a_secret_that_was_set_aside() -> None:
+    async def main(root: User) -> None:
+        await overwrite(root, b"old")
+        await root.api("update", "secret/metadata/db", {"cas_required": True})
+        await root.rename("secret/db", "secret/db.bak")
+        with pytest.raises(errors.InvalidArgument):
+            await by_temporary(root, b"new")
+        assert await root.read("secret/db") == b"old"
+
+    as_root(main)

@@ -21,3 +21,9 @@ def is_copy_of(path: str, original: str, depth: int = copy_names.NESTING_MAX) ->
     """Whether `path` is named as a copy of `original`, or of one of its copies, as .db.old.swp is of db."""
     sources = copy_names.originals(path) if depth else ()
     return any(source == original or is_copy_of(source, original, depth - 1) for source in sources)
+
+
+def copy_prefixes(path: str) -> list[str]:
+    """Returns how the paths of a secret's copies begin, as app/db and app/.db do for app/db."""
+    directory, slash, name = path.rpartition("/")
+    return sorted({directory + slash + form.lead + name for form in copy_names.FORMS})

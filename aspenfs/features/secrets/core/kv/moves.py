@@ -19,8 +19,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from aspenfs.access.core.storage import EngineStorage, GuardedChanges
-from aspenfs.features.secrets.core.kv.copies import is_copy_of
-from aspenfs.features.secrets.core.kv.rows import METADATA
+from aspenfs.features.secrets.core.kv.copies import copy_prefixes, is_copy_name, is_copy_of
+from aspenfs.features.secrets.core.kv.rows import METADATA, SecretMetadata
 
 DESTINATIONS: Final = "g/"
 ORIGINS: Final = "h/"
@@ -52,6 +52,23 @@ class Moves:
         """Marks a secret as a copy although its name does not tell that, as that of sed's temporary file."""
         if not self.is_marked_as_copy(path):
             await self._storage.commit({COPIES + path: b"{}"})
+
+    def without_mark(self, path: str, metadata: SecretMetadata, now_ns: int) -> dict[str, None]:
+        """Returns the changes that lift the mark of `mark_as_copy` from a secret that is written or renamed.
+
+        Somebody uses it, so it is no temporary file. With a deleted version the mark stays, or any writer
+        could open a deleted copy by writing its name anew.
+        """
+        if not self.is_marked_as_copy(path) or is_copy_name(path):
+            return {}
+        is_whole = all(version.is_readable(now_ns) for version in metadata.versions.values())
+        return {COPIES + path: None} if is_whole else {}
+
+    async def backups_of(self, path: str, number: int) -> list[str]:
+        """Returns the backups, live or not, to which renames have brought version `number` of a secret."""
+        rows = [row for prefix in copy_prefixes(path) for row in self._storage.walk(COPIES + prefix)]
+        names = [name for row in rows if is_copy_of(name := row.removeprefix(COPIES), path)]
+        return [name for name in names if (await self.backed_up_in(name)).get(path) == number]
 
     async def backed_up_in(self, backup: str) -> dict[str, int]:
         """Returns the secrets whose value renames have brought to `backup`, each with its last version then.
@@ -105,10 +122,12 @@ class Moves:
                 departed.append(origin)
             elif origin != target:  # as in `mv db.bak db.old`
                 still_backed_up[origin] = last
-        rows.drop(COPIES + source)
+        # Under any other name, the row is a mark that only `without_mark` may lift.
+        if is_copy_name(source):
+            rows.drop(COPIES + source)
         if still_backed_up:
             rows.put(COPIES + target, still_backed_up)
-        else:
+        elif is_copy_name(target):
             rows.drop(COPIES + target)
         return departed
 
