@@ -366,11 +366,11 @@ def test_a_lock_that_is_lost_still_excludes_the_other_processes_of_its_client(wo
     # SQLite goes from a shared range to another, exclusive one, and then writes what it has read before.
     assert reader("lockf(f, LOCK_EX, 1, 5)", "put(f)") == "EIO EIO"
     assert not writer.has_result()
-    assert (reader("close(f)"), writer.result(), writer("put(f)", "close(f)")) == ("ok", "ok", "ok ok")
+    assert (reader("close(f)"), writer.result(), writer("put(f)", "close(f)")) == ("EIO", "ok", "ok ok")
 
 
 @pytest.mark.parametrize("tree", ["files", "kv"])
-def test_a_program_that_has_lost_its_lock_renames_and_removes_nothing_beside_it(world, tree) -> None:
+def test_a_program_that_has_lost_its_lock_renames_and_removes_nothing(world, tree) -> None:
     directory = world.directory(tree)
     world.host.sh(f"cd {directory}; mkdir -p app/below; touch a app/a app/b app/below/a")
     caller = world.caller(directory).prepare("f = new('app/lock')", "flock(f, LOCK_EX)")
@@ -379,8 +379,9 @@ def test_a_program_that_has_lost_its_lock_renames_and_removes_nothing_beside_it(
         world.cluster[1].aspen("client", "evict", "all")
     if tree == "files":
         world.host.aspen("restart")
-    assert caller("rename('app/a', 'app/c')", "unlink('app/below/a')", "unlink('a')") == "EIO EIO ok"
-    assert f"'{directory}/app/lock' has lost its lock" in str(world.host.call("status")["warnings"])
+    assert caller("rename('app/a', 'app/c')", "unlink('app/below/a')", "unlink('a')") == "EIO EIO EIO"
+    world.host.sh(f"rm {directory}/app/below/a")
+    assert f"has lost its lock on {directory}/app/lock" in str(world.host.call("status")["warnings"])
     assert caller("close(f)", "rename('app/a', 'app/c')") == "ok ok"
 
 

@@ -54,10 +54,12 @@ BEGUN = {
 
 
 def start(stack, place, name):
-    """Each file has its own directory, since a lost lock also stops the removals beside it."""
+    """Each program has its own process group, since a lost lock stops all of that."""
     (home := place / name).mkdir(parents=True, exist_ok=True)
     command = [sys.executable, "-c", PROGRAM, home / name]
-    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    process = subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, process_group=0
+    )
     stack.enter_context(process)
     stack.callback(process.kill)
     return process

@@ -21,7 +21,10 @@ class Caller:
 
     def __init__(self, directory: Path, deadline_s: float) -> None:
         command = [sys.executable, "-I", "-S", __file__, str(directory)]
-        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        self.process = subprocess.Popen(
+            command, bufsize=0, process_group=0, **pipes
+        )  # it is a job of its own
         self._deadline_s = deadline_s
 
     def __call__(self, *lines: str) -> str:
