@@ -76,7 +76,7 @@ class UnsavedWrites:
         self.running: dict[int, UnsavedWrite] = {}
         # Holds the handles whose writes wait in an outage or were kept, until they are stored or it is
         # released. Any failure of their writes is kept.
-        self.troubled_handles: dict[int, None] = inodes.table("unsaved.handles")
+        self._troubled_handles: dict[int, None] = inodes.table("unsaved.handles")
         # Maps an inode and a user to the kept file that gets their next bytes.
         self._kept: Lru[tuple[int, int], UnsavedFile] = Lru(_CONTINUED_MAX)
         # Has each copy from `copy_waiting` until its writes are stored or kept.
@@ -120,7 +120,7 @@ class UnsavedWrites:
 
     def _is_kept_after(self, error: errors.AspenError, handle: Handle) -> bool:
         """Whether an error comes of a lost lock or an outage, unlike a value that is too large, say."""
-        if isinstance(error, errors.LockLost) or handle.target.handle in self.troubled_handles:
+        if isinstance(error, errors.LockLost) or handle.target.handle in self._troubled_handles:
             return True
         return self.keeps_writes and isinstance(error, errors.ClusterError)
 
@@ -141,7 +141,7 @@ class UnsavedWrites:
 
     def _note_trouble(self, handle: Handle) -> None:
         if (fh := handle.target.handle) in self._inodes.handles:
-            self.troubled_handles.setdefault(fh, None)
+            self._troubled_handles.setdefault(fh, None)
 
     async def keep_refused(self, write: UnsavedWrite, error: errors.AspenError, *, may_go_on: bool) -> None:
         """Keeps the bytes of a WRITE that has failed, after those that its handle has written before.
@@ -173,8 +173,8 @@ class UnsavedWrites:
         return any(_handle_of(write) is handle for write in writes)
 
     def note_released(self, fh: int) -> None:
-        if fh in self.troubled_handles:
-            del self.troubled_handles[fh]
+        if fh in self._troubled_handles:
+            del self._troubled_handles[fh]
 
     # --- bytes that wait ---
 
@@ -279,5 +279,5 @@ class UnsavedWrites:
         return False
 
     def take_over(self) -> None:
-        for fh in self.troubled_handles.keys() - self._inodes.handles.keys():
+        for fh in self._troubled_handles.keys() - self._inodes.handles.keys():
             self.note_released(fh)

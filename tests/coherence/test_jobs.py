@@ -217,16 +217,17 @@ def test_a_lock_whose_directory_is_not_known_stops_the_renames_of_containers_in_
     run(test)
 
 
-def test_a_write_that_a_successor_repeats_after_the_loss_has_still_waited():
+@pytest.mark.parametrize("has_caught_up", [False, True])
+def test_a_write_that_a_successor_reads_only_after_the_loss_has_still_waited(has_caught_up):
     async def test(hosts):
         scene = await Scene().start(hosts, b"files")
         fs = scene.fs
-        handles = [
-            (await fs.files.create(scene.app, name, 0o666, os.O_WRONLY, USER))[0] for name in (b"x", b"y")
-        ]
-        fs.jobs.take_over(handles[:1])
+        fh = (await fs.files.create(scene.app, b"out", 0o666, os.O_WRONLY, USER))[0]
+        fs.jobs.take_over()
+        if has_caught_up:
+            await fs.tick()
         await scene.lose()
-        assert stopped({fh: fs.jobs.check(CONTAINER, fh) for fh in handles}) == {handles[0]}
+        assert bool(stopped({fh: fs.jobs.check(CONTAINER, fh)})) != has_caught_up
 
     run(test)
 
