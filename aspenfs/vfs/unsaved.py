@@ -4,7 +4,7 @@ Shells and Node ignore a failed write, and exit(2) ignores a failed close. So th
 
 - those that write(2) has accepted, if their tree gives them up later;
 - those that a lost lock refuses, or that fail after they have waited in an outage;
-- those that have waited, and then land in a file that has lost its name meanwhile.
+- those of an open file whose name another host has removed during an outage.
 
 The bytes that are still waiting get a *copy*, which goes when they are stored or kept. If the daemon ends
 first, the copy stays, and so becomes a kept file. A secret gets such a file too, but never its text.
@@ -13,20 +13,19 @@ This module only decides. `daemon/unsaved_folder.py` writes the files.
 """
 
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
 from aspenfs import errors
 from aspenfs.limits import CHUNK_BYTES_MAX, UNSAVED_BYTES_MAX
 from aspenfs.lru import Lru
-from aspenfs.patience import SAVING
+from aspenfs.patience import SAVING, Saving
 from aspenfs.vfs.handles import NO_USER, Handle
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.locks.check import LockCheck
 from aspenfs.vfs.locks.jobs import JobCheck
 from aspenfs.vfs.tasks import Tasks
-from aspenfs.vfs.writes import UnsavedWrite
+from aspenfs.vfs.writes import PAGE_BYTES, UnsavedWrite
 
 _CONTINUED_MAX: Final = 1024  # so many kept files can get further bytes; later ones of the others begin anew
 _POLL_S: Final = 0.05
@@ -80,12 +79,22 @@ class UnsavedWrites:
         # Maps an inode and a user to the kept file that gets their next bytes.
         self._kept: Lru[tuple[int, int], UnsavedFile] = Lru(_CONTINUED_MAX)
         # Has each copy from `copy_waiting` until its writes are stored or kept.
-        self.copies: dict[_CopyKey, UnsavedFile] = {}
+        self._copies: dict[_CopyKey, UnsavedFile] = {}
+        # Maps a handle to its writes since the start of an outage, until `check_name` knows if its file has a name.
+        self._unchecked: dict[Handle, list[UnsavedWrite]] = {}
+        self._nameless: set[Handle] = set()  # their files have none, so each write is kept, until the release
+        # This host has itself removed these open inodes, as programs do with temporary files.
+        self._removed_here: set[int] = set()
         self._changed: dict[
             UnsavedFile, None
         ] = {}  # these differ from the disk, in the order of their changes
         self._pending_bytes = 0
         inodes.keep_unsaved = self.keep
+
+    @property
+    def has_work(self) -> bool:
+        """Whether an outage has left something for `check_names` or `end_stored_copies`."""
+        return bool(self._copies or self._unchecked)
 
     def take_changes(self) -> list[UnsavedFile]:
         """Returns the files that have changed since the last call."""
@@ -115,7 +124,9 @@ class UnsavedWrites:
     def keep(self, write: UnsavedWrite, error: errors.AspenError | None = None) -> None:
         """Implements `Mount.keep_unsaved`."""
         handle = _handle_of(write)
-        if handle is not None and (error is None or self._is_kept_after(error, handle)):
+        if handle is None or handle in self._nameless:  # those of the latter were kept when they returned
+            return
+        if error is None or self._is_kept_after(error, handle):
             self._extend(self._kept_file(handle, write.offset), write)
 
     def _is_kept_after(self, error: errors.AspenError, handle: Handle) -> bool:
@@ -134,6 +145,7 @@ class UnsavedWrites:
             file.handle = handle
             file.last_refused = b""
         self._note_trouble(handle)
+        self._unchecked.pop(handle, None)
         self._note_change(file)
         for is_inheritable in (False, True):
             self._end_copy((*key, is_inheritable))
@@ -163,7 +175,7 @@ class UnsavedWrites:
         if not may_go_on:
             file.next_offset = write.offset
             file.last_refused = data
-        if write.length >= CHUNK_BYTES_MAX:  # the kernel never sends the rest of a longer write(2)
+        if write.length >= PAGE_BYTES:  # it may be a full buffer, whose program then drops all that follows
             file.is_incomplete = True
 
     @staticmethod
@@ -172,9 +184,89 @@ class UnsavedWrites:
         writes = () if handle.tree.has_values else handle.target.unsaved_writes()
         return any(_handle_of(write) is handle for write in writes)
 
-    def note_released(self, fh: int) -> None:
+    def _end_trouble(self, fh: int) -> None:
         if fh in self._troubled_handles:
             del self._troubled_handles[fh]
+
+    def note_released(self, handle: Handle) -> None:
+        self._end_trouble(handle.target.handle)
+        self._unchecked.pop(handle, None)
+        self._nameless.discard(handle)
+        if handle.inode not in self._inodes.open_counts:
+            self._removed_here.discard(handle.inode)
+
+    # --- files that lose their name ---
+
+    @property
+    def follows_names(self) -> bool:
+        """Whether `note_written` has anything to do."""
+        return bool(self._unchecked or self._nameless)
+
+    def note_removal(self, inode: int | None) -> None:
+        """Records that this host takes the name of a file, or makes one without a name."""
+        if inode is not None and inode in self._inodes.open_counts:
+            self._removed_here.add(inode)
+
+    def note_outage(self) -> None:
+        """Begins to follow each file that is open for writing. `note_written` adds its later writes.
+
+        One without a waiting WRITE counts too, since the kernel may have held that behind another request.
+        """
+        for handle in self._inodes.handles.values():
+            # The inode of a secret stands for a path, and a topic's file fails without its name.
+            can_lose_name = handle.tree.checks_paths or handle.tree.has_keys
+            is_followed = handle in self._unchecked or handle in self._nameless
+            is_own = handle.uid != NO_USER and handle.inode not in self._removed_here
+            if can_lose_name and handle.target.saves_data and is_own and not is_followed:
+                waiting = (write for writes in self._waiting_writes(handle).values() for write in writes)
+                self._unchecked[handle] = [write for write in waiting if _handle_of(write) is handle]
+
+    async def note_written(self, write: UnsavedWrite) -> None:
+        """Follows a WRITE that has succeeded, before its reply."""
+        handle = _handle_of(write)
+        if handle in self._nameless:
+            self._keep_once(handle, write)
+        elif handle in self._unchecked:
+            if not any(earlier.check is write.check for earlier in self._unchecked[handle]):
+                self._unchecked[handle].append(write)
+            await self.check_name(handle)
+
+    def _keep_once(self, handle: Handle, write: UnsavedWrite) -> None:
+        file = self._kept_file(handle, write.offset)
+        if file.last_check is not write.check:  # else it was still running when `check_name` kept it
+            self._extend(file, write)
+
+    async def check_name(self, handle: Handle) -> None:
+        """Keeps the writes that have waited through an outage, if their file has lost its name meanwhile.
+
+        Say that logrotate on another host has compressed and removed a log. The late lines then land in a
+        file that nobody can open. It waits for the end of the outage, as far as its caller's writes do.
+        """
+        has_draft = handle.tree.has_values and bool(handle.target.unsaved_writes())  # its store comes first
+        if handle not in self._unchecked or has_draft:
+            return
+        try:
+            has_name = await self._has_name(handle)
+        except errors.AspenError:  # the next call tries again
+            return
+        writes = self._unchecked.pop(handle, None)
+        if writes is not None and not has_name:  # without any, another call has decided meanwhile
+            self._nameless.add(handle)
+            for write in writes:
+                self._extend(self._kept_file(handle, write.offset), write)
+
+    async def _has_name(self, handle: Handle) -> bool:
+        tree, ino = self._inodes.locate(handle.inode)
+        try:
+            with Saving():
+                await self._inodes.coherence.barrier()
+                return bool((await tree.getattr(ino)).nlink)
+        except errors.NotFound, errors.Stale:
+            return False
+
+    async def check_names(self) -> None:
+        for handle in list(self._unchecked):
+            await self.check_name(handle)
 
     # --- bytes that wait ---
 
@@ -206,16 +298,16 @@ class UnsavedWrites:
             key = handle.inode, handle.uid, True
             if writes_by_key and key not in writes_by_key:
                 self._end_copy(key)
-            elif not writes_by_key and key not in self.copies and handle.uid != NO_USER:
+            elif not writes_by_key and key not in self._copies and handle.uid != NO_USER:
                 # Its program waits before its first write, and discards its output if the mount ends.
                 self._begin_copy(key, UnsavedFile(handle, None, None, is_incomplete=True))
 
     async def _copy(self, key: _CopyKey, writes: list[UnsavedWrite]) -> None:
-        former = self.copies.get(key)
-        if former is not None and former.last_check is writes[-1].check:
-            return
+        former = self._copies.get(key)
         handle = _handle_of(writes[-1])
         assert handle is not None  # only such writes have a key
+        if handle in self._nameless or (former is not None and former.last_check is writes[-1].check):
+            return
         copy = UnsavedFile(handle, writes[0].offset, writes[0].offset)
         for write in writes:
             self._extend(copy, write)
@@ -229,35 +321,23 @@ class UnsavedWrites:
         self._note_trouble(copy.handle)
         self._note_change(copy)  # it reaches the disk before the former one goes
         self._end_copy(key)
-        self.copies[key] = copy
+        self._copies[key] = copy
 
     def _end_copy(self, key: _CopyKey) -> None:
-        if (copy := self.copies.pop(key, None)) is not None:
+        if (copy := self._copies.pop(key, None)) is not None:
             copy.is_obsolete = True
             self._note_change(copy)
 
-    async def settle(self, inode: int | None = None, *, may_ask: bool = True) -> None:
-        """Ends the copies whose writes wait no more, of one inode or of all.
-
-        Another host may have removed the file during the outage, as logrotate does after it has compressed
-        a log. Then the writes have landed in a file without a name, and their copy is kept. Only a caller
-        that has a quorum `may_ask` the tree for that.
-        """
-        for key, copy in list(self.copies.items()):
-            handle = copy.handle
-            if inode not in (None, handle.inode) or self._is_waiting(copy):
-                continue
-            is_lost = may_ask and copy.last_check is not None and await self._has_lost_name(handle)
-            if self.copies.get(key) is not copy:  # another call has settled it meanwhile
-                continue
-            if is_lost:
-                del self.copies[key]
-                copy.is_copy = copy.is_inheritable = False
-                self._note_change(copy)
+    def end_stored_copies(self) -> None:
+        """Ends the copies whose writes wait no more."""
+        for key, copy in list(self._copies.items()):
+            if self._is_waiting(copy):
                 continue
             self._end_copy(key)
-            if may_ask and not any(other.handle is handle for other in self.copies.values()):
-                self.note_released(handle.target.handle)
+            handle = copy.handle
+            has_other_copy = any(other.handle is handle for other in self._copies.values())
+            if not (has_other_copy or handle in self._nameless):
+                self._end_trouble(handle.target.handle)
 
     def _is_waiting(self, copy: UnsavedFile) -> bool:
         handle = copy.handle
@@ -266,18 +346,6 @@ class UnsavedWrites:
         writes = self._waiting_writes(handle).values()
         return any(write.check is copy.last_check for same_key in writes for write in same_key)
 
-    async def _has_lost_name(self, handle: Handle) -> bool:
-        tree, ino = self._inodes.locate(handle.inode)
-        # The inode of a secret stands for a path, and a tree may have forgotten that of a released file.
-        if _is_secret(handle) or handle.target.handle not in self._inodes.handles:
-            return False
-        with suppress(errors.ClusterError, errors.StorageError):  # they do not show that
-            try:
-                return not (await tree.getattr(ino)).nlink
-            except errors.NotFound, errors.Stale:
-                return True
-        return False
-
     def take_over(self) -> None:
         for fh in self._troubled_handles.keys() - self._inodes.handles.keys():
-            self.note_released(fh)
+            self._end_trouble(fh)

@@ -99,7 +99,7 @@ class KeptFiles:
         parts = unsaved.take_pending()
         if unsaved.is_obsolete:
             return None if file is None else _Change(file, None)
-        was_listed = file is not None and file.stem not in self._copy_stems
+        is_new = file is None
         if file is None:
             # The times differ, so that the names are unique and sort in the order of the writes.
             self._last_time = max(datetime.now(UTC), self._last_time + timedelta(microseconds=1))
@@ -113,12 +113,9 @@ class KeptFiles:
             self._copy_stems.add(file.stem)
             if unsaved.is_inheritable:
                 self._inheritable[file.stem] = unsaved.handle.target.handle
-        elif not was_listed:
-            self._end_copy(file.stem)
+        elif is_new:
             target = printable(target_of(file.stem))
-            log.warning(
-                "writes to %s were not stored, and are kept in %s/%d", target, self._folder.path, file.owner
-            )
+            log.warning("writes to %s were not stored: see %s/%d", target, self._folder.path, file.owner)
         return _Change(file, parts)
 
     async def _apply(self, changes: Sequence[_Change]) -> None:
@@ -152,7 +149,7 @@ class KeptFiles:
             return []
         cause = f"writes to these files were not stored: {FileList(sorted(targets))}"
         advice = (
-            f"their bytes are kept in {self._folder.path}/UID/ for each user; put them back if you need "
-            "them, and then remove them there"
+            f"their bytes are kept in {self._folder.path}/UID/ for each user; run those jobs again, or put "
+            "the bytes back if they are whole, and then remove them there"
         )
         return [conditions.WRITES_LOST(cause, advice, subject=conditions.HOST)]

@@ -86,6 +86,13 @@ async def test_a_repeated_write_is_kept_once_and_other_ones_follow_it(tmp_path):
 
 
 @in_trio
+async def test_a_refused_buffer_is_incomplete_since_its_program_may_have_had_more(tmp_path):
+    host = Host(tmp_path)
+    await host.refuse(host.open(), 0, bytes(4096))
+    assert await host.files() == [("files%2Flog.incomplete", bytes(4096))]
+
+
+@in_trio
 async def test_an_ordinary_refusal_keeps_nothing(tmp_path):
     host = Host(tmp_path)
     await host.refuse(host.open(), None, b"x", errors.QuotaExceeded("full"))
@@ -167,13 +174,13 @@ async def test_a_copy_of_waiting_writes_is_a_loss_only_for_the_next_daemon(tmp_p
     for line in (b"a\n", b"b\n"):
         waiting.append(host.write(fh, None, line))
         await host.unsaved.copy_waiting([handle])
-        await host.unsaved.settle(may_ask=False)
+        host.unsaved.end_stored_copies()
         files = await host.files()
     assert files == [("files%2Flog.append", b"a\nb\n")]
     assert not host.named()
     assert "files/log" in KeptFiles(file_system([], 0), Mock(), host.state).warnings()[0].cause
     waiting.clear()
-    await host.unsaved.settle(may_ask=False)
+    host.unsaved.end_stored_copies()
     assert await host.files() == []
 
 

@@ -23,7 +23,7 @@ REST = OUTPUT.removeprefix("0\n")
 # Each line's program ignores errors. The second write to `report` crosses the end of a page.
 JOB = """exec 3>>ledger 4>report 5>whole 6>../../kv/app/key; echo head >&4; sync report whole; echo; read
 python3 -c 'print("entry")' >&3
-node -e 'console.log("x".repeat(9000)); console.log("tail")' >&4
+node -e 'console.log("x".repeat(5000)); console.log("tail")' >&4
 echo whole >&5; echo value >&6
 mv input output || echo refused
 """
@@ -96,25 +96,27 @@ def test_a_job_that_has_lost_its_lock_changes_nothing_and_its_user_gets_the_byte
 
     for kept in kept_files:
         put_back(kept, host.mountpoint)
-    expected = f"entry\nhead\n{'x' * 9000}\ntail\nwhole\nvalue\n"
+    expected = f"entry\nhead\n{'x' * 5000}\ntail\nwhole\nvalue\n"
     assert member.sh("cd files/app; cat ledger report whole ../../kv/app/key") == expected
     subprocess.run(["rm", *kept_files], check=True, **as_user(ANN))
     assert wait_for(lambda: not cause_of(host, "writes_lost"))
 
 
 def test_only_the_lines_of_a_log_that_was_rotated_away_in_the_outage_are_kept(member, host):
-    jobs = Jobs(host, {"files/rotated.log": "shell", "files/stays.log": "shell"})
+    jobs = Jobs(
+        host, dict.fromkeys(["files/rotated.log", "files/stays.log", "files/temporary"], "slow_shell")
+    )
+    host.sh("rm files/temporary")
     host.aspen("sync")
     cut_off(host)
     jobs.go_on()
-    assert wait_for(lambda: len(list(folder_of(host.state).glob("*/*.append"))) == 2)
+    assert wait_for(lambda: len(kept_on(host)) == 3)
     assert not cause_of(host, "writes_lost")
     member.sh("cd files; mv rotated.log rotated.1; gzip rotated.1")
     host.network.mend()
-    assert wait_for(lambda: len(jobs.ended()) == 2)
+    assert wait_for(lambda: len(jobs.ended()) == 3)
     assert wait_for(lambda: cause_of(host, "writes_lost").endswith(": files/rotated.log"))
-    assert wait_for(lambda: len(list(folder_of(host.state).glob("*/*"))) == 1)
-    assert kept_on(host) == {"files/rotated.log.append": REST}
+    assert wait_for(lambda: kept_on(host) == {"files/rotated.log.append": REST})
     assert member.sh("cat files/stays.log") == OUTPUT
 
 

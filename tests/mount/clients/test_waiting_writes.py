@@ -90,7 +90,7 @@ def test_jobs_keep_their_output_through_an_outage_while_other_calls_time_out(mem
     member.pause()
     jobs.go_on()
     many.prepare("for f in files: threading.Thread(target=lambda f=f: (put(f), close(f))).start()")
-    assert wait_for(lambda: "287 more" in cause_of(host, "writes_waiting"))
+    assert wait_for(lambda: "288 more" in cause_of(host, "writes_waiting"))
     host.sh("df .")
     assert reader("open('many0', O_RDONLY)") == "ETIMEDOUT"
     assert not jobs.ended()

@@ -5,6 +5,7 @@ mount has saved all that write(2) had accepted.
 """
 
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 from urllib.parse import unquote
@@ -24,6 +25,8 @@ PROGRAMS: Final = {
     "late_node": 'node -e \'require("fs").writeSync(3, "\\n"); process.stdin.once("data", () => '
     "{ for (let n = 0; n < 100; n++) console.log(n); process.stdin.destroy() })'",
     "shell": "{ echo 0; echo >&3; read; seq 99; }",
+    # Only its first lines can wait in an outage, since it is slow to print the others.
+    "slow_shell": "{ echo 0; echo >&3; read; for n in $(seq 99); do echo $n; sleep 0.03; done; }",
 }
 
 
@@ -37,7 +40,8 @@ def kept_on(node: Node) -> dict[str, str]:
     kept = dict[str, str]()
     for path in sorted(folder_of(node.state).glob("*/*")):
         name = unquote(path.name.partition("Z-")[2])
-        kept[name] = kept.get(name, "") + path.read_text()
+        with suppress(FileNotFoundError):  # it was a copy of waiting writes
+            kept[name] = kept.get(name, "") + path.read_text()
     return kept
 
 
