@@ -80,7 +80,7 @@ class UnsavedWrites:
         self._kept: Lru[tuple[int, int], UnsavedFile] = Lru(_CONTINUED_MAX)
         # Has each copy from `copy_waiting` until its writes are stored or kept.
         self._copies: dict[_CopyKey, UnsavedFile] = {}
-        # Maps a handle to its writes since the start of an outage, until `check_name` knows if its file has a name.
+        # Maps a handle to its writes since the start of an outage, until `check_name` has decided on it.
         self._unchecked: dict[Handle, list[UnsavedWrite]] = {}
         self._nameless: set[Handle] = set()  # their files have none, so each write is kept, until the release
         # This host has itself removed these open inodes, as programs do with temporary files.

@@ -247,7 +247,7 @@ def test_a_descriptor_keeps_the_error_until_it_is_locked():
     run(test)
 
 
-@pytest.mark.parametrize("call", range(3), ids=["rename", "unlink", "rmdir"])
+@pytest.mark.parametrize("call", range(5), ids=["rename", "unlink", "rmdir", "mknod", "mkdir"])
 @pytest.mark.parametrize(("tree", "mode"), [(b"files", ""), (b"files", "wsync"), (b"kv", "")])
 def test_a_transaction_that_is_delayed_until_its_lock_is_lost_changes_nothing(tree, mode, call):
     async def test(hosts):
@@ -271,7 +271,13 @@ def test_a_transaction_that_is_delayed_until_its_lock_is_lost_changes_nothing(tr
             arrives.set()
 
         before, store._run = names(), delayed
-        result, _ = await together(scene.calls(scene.app)[call], expire)
+        creations = [
+            partial(scene.fs.namespace.mknod, scene.app, b"new", 0o100666, 0, USER),
+            partial(scene.fs.namespace.mkdir, scene.app, b"new", 0o777, USER),
+        ]
+        check = scene.fs.jobs.check(HOLDER)
+        calls = [*scene.calls(scene.app), *(partial(run_guarded, check, create) for create in creations)]
+        result, _ = await together(calls[call], expire)
         assert isinstance(result, errors.LockLost | errors.Lost)
         await trio.sleep(5)
         assert names() == before

@@ -28,7 +28,8 @@ from aspenfs.state_machine.speculative.writes import SpeculativeWrites
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Compare, Operation
 from aspenfs.vfs.mount import Mount
-from aspenfs.vfs.tree import UnsavedWrite, Usage
+from aspenfs.vfs.tree import Usage
+from aspenfs.vfs.writes import UnsavedWrite
 
 _ROUND_S: Final = 0.5
 _FAULT_PROBABILITY: Final = 0.01  # that a request or reply is lost, and also that it is delayed

@@ -147,7 +147,7 @@ class AttributeOperations:
                 *acl_operations(self.store, ino, inode, timed),
                 *slots.outcome(),
             ]
-            result = await self.volume.txn(
+            result = await self.volume.guarded_txn(
                 (compare_mod_revision(key, EQUAL, record.mod_revision),), operations
             )
             if result.succeeded:
@@ -258,7 +258,7 @@ class AttributeOperations:
             key = xattr_key(ino, name)
             if is_stored:
                 edits.append(patch(FLAGS, bytes([inode.flags | HAS_XATTRS])))
-            result = await self.volume.txn(
+            result = await self.volume.guarded_txn(
                 [compare_mod_revision(inode_key(ino), EQUAL, record.mod_revision)],
                 [
                     put(key, value) if is_stored else delete(key),
@@ -293,7 +293,7 @@ class AttributeOperations:
         while retry.attempt():
             self.get(ino, name)  # raises if it is absent
             touch = merge(inode_key(ino), patch(CTIME, I64(self.volume.now())))
-            result = await self.volume.txn(
+            result = await self.volume.guarded_txn(
                 [exists(inode_key(ino)), exists(xattr_key(ino, name))],
                 [delete(xattr_key(ino, name)), touch, *slots.outcome()],
             )

@@ -183,7 +183,9 @@ class Namespace:
         retry = Retry()
         while retry.attempt():
             inode, compares, operations = self._making(parent, name, mode, uid, gid, rdev, target, ino, maker)
-            result = await self.volume.txn(compares, operations, charges=quota_rows.creation_charges(inode))
+            result = await self.volume.guarded_txn(
+                compares, operations, charges=quota_rows.creation_charges(inode)
+            )
             if result.succeeded:
                 return ino, inode
 
@@ -321,7 +323,7 @@ class Namespace:
             change = Transaction()
             self.add_name(change, parent, name, ino, inode, now)
             change.then += slots.outcome(ino)
-            if await change.apply(self.volume):
+            if await self._apply_guarded(change):
                 return inode._replace(nlink=inode.nlink + 1, ctime=now)
 
     def add_name(
@@ -484,12 +486,15 @@ class Namespace:
         change.then += slots.outcome()
         self.deleting.add(change.deleting)
         try:
-            is_applied = await change.apply(self.volume, LOCK_CHECK.get()())
-            if not is_applied:
-                await self.volume.fences.wait_for_reclaims()
-            return is_applied
+            return await self._apply_guarded(change)
         finally:
             self.deleting.discard(change.deleting)
+
+    async def _apply_guarded(self, change: Transaction) -> bool:
+        is_applied = await change.apply(self.volume, LOCK_CHECK.get()())
+        if not is_applied:
+            await self.volume.fences.wait_for_reclaims()
+        return is_applied
 
     async def keep(self, ino: int) -> None:
         """Stops the in-flight deletion of a file that has just been opened.

@@ -147,7 +147,7 @@ async def _make(
     change = TxnPart([absent(key), *no_directory(prefix)], [put(key, value, 0, attributes)])
     created_ns = int_attribute(attributes, CTIME if CTIME in attributes else MTIME, 0)  # a copy has a ctime
     with space.inodes.creating(key) as creation:
-        result = await space.commit(together(change, space.creating(directory, created_ns)))
+        result = await space.commit(together(change, space.creating(directory, created_ns), guarding_locks()))
     if result is None:
         return None
     inode = creation.inodes.get(result.revision)
@@ -179,7 +179,7 @@ async def make_directory(
         space.new_directory(prefix, attributes)
         change = TxnPart(compares, [put(MARKERS + prefix, b"", 0, attributes)])
         now = space.clock.time_ns()
-        if await space.commit(together(change, space.arriving(directory, now))) is not None:
+        if await space.commit(together(change, space.arriving(directory, now), guarding_locks())) is not None:
             # Another host may have renamed the parent by now.
             inode = space.directory_inode(space.child(directory, name).directory or prefix)
             inode.changed_ns = 0  # its times are those of the marker

@@ -7,7 +7,7 @@ shows its name. If somebody else creates the key meanwhile, the file stands for 
 from aspenfs import errors
 from aspenfs.features.kv.tree.attributes import OPENED, directory_ownership, int_attribute
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, Plan
-from aspenfs.features.kv.tree.key_space import KeySpace, TxnPart, no_directory, together
+from aspenfs.features.kv.tree.key_space import KeySpace, TxnPart, guarding_locks, no_directory, together
 from aspenfs.features.kv.tree.namespace import resolve
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.swap_files import swap_mark
@@ -89,7 +89,7 @@ async def create(space: KeySpace, wanted: Plan, record: Record) -> int:
     )
     opened_ns = int_attribute(record.attributes, OPENED, space.clock.time_ns())
     with space.inodes.creating(wanted.key):
-        result = await space.commit(together(change, space.creating(directory, opened_ns)))
+        result = await space.commit(together(change, space.creating(directory, opened_ns), guarding_locks()))
     space.mount.drop_attributes(directory.ino)
     return 0 if result is None else result.revision
 
