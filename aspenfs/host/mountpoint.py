@@ -44,28 +44,39 @@ def covered_files(path: str, names: Sequence[str]) -> list[conditions.Finding]:
     return [conditions.FILES_COVERED(cause, advice, subject=conditions.HOST)]
 
 
-def protect(path: str) -> None:
+def protect(path: str) -> list[str]:
     """Makes the mountpoint of a systemd unit immutable, and the directories on which fstab binds its folders.
+    Returns those for which the host refuses that.
 
     A web server that starts without its bind mount would otherwise save uploads on the host's own disk.
     """
     targets = {line.mountpoint for line in fstab.lines() if Path(line.spec).is_relative_to(path)}
-    bare_targets = {*map(os.path.normpath, targets)} - {mount.mountpoint for mount in aspen_mounts()}
+    # Opening an automount point would wait for the very mount that is starting.
+    automounts = [mount for mount in read_mounts() if mount.fs_type == "autofs"]
+    taken = {mount.mountpoint for mount in (*aspen_mounts(), *automounts)}
+    bare_targets = {*map(os.path.normpath, targets)} - taken
+    refused = []
     for directory in (path, *sorted(bare_targets)):
-        _protect_if_empty(directory)
+        if first_names(directory):  # its files must stay movable
+            continue
+        try:
+            set_immutable(directory, True)
+        except FileNotFoundError:  # systemd makes it when it binds the folder
+            continue
+        except OSError:
+            refused.append(directory)
+            continue
+        with suppress(OSError):  # an earlier start has made the link
+            PROTECTED.mkdir(mode=0o755, exist_ok=True)
+            (PROTECTED / systemd.instance(directory)).symlink_to(directory)
+    return refused
 
 
-def _protect_if_empty(path: str) -> None:
-    """Makes a directory immutable, as far as its file system allows that.
-
-    One with files is left alone, since they must stay movable.
-    """
-    if first_names(path):
-        return
-    with suppress(OSError):
-        set_immutable(path, True)
-        PROTECTED.mkdir(mode=0o755, exist_ok=True)
-        (PROTECTED / systemd.instance(path)).symlink_to(path)
+def unprotected_notes(refused: Sequence[str]) -> list[str]:
+    """Returns the status's note about the result of `protect`."""
+    if not refused:
+        return []
+    return [f"writable while the mount is absent, since this host refuses `chattr +i`: {', '.join(refused)}"]
 
 
 def unprotect_all() -> list[str]:

@@ -168,7 +168,7 @@ def test_only_an_empty_mountpoint_is_protected_and_that_can_be_undone(tmp_path, 
     (tmp_path / "used/file").mkdir(parents=True)
     try:
         for path in (empty, empty, tmp_path / "used"):
-            mountpoint.protect(str(path))
+            assert mountpoint.protect(str(path)) == []
         (tmp_path / "used/file").rmdir()
         with pytest.raises(PermissionError):
             (empty / "stranded").touch()
@@ -176,6 +176,20 @@ def test_only_an_empty_mountpoint_is_protected_and_that_can_be_undone(tmp_path, 
         assert mountpoint.unprotect_all() == []
     empty.rmdir()
     assert not mountpoint.PROTECTED.exists()
+
+
+def test_one_note_names_the_directories_that_the_host_cannot_protect(tmp_path, monkeypatch):
+    def refuse(*_, **__):
+        raise PermissionError
+
+    monkeypatch.setattr(mountpoint.linux, "change_inode_flags", refuse)
+    monkeypatch.setattr(fstab, "FILE", tmp_path / "fstab")
+    top, bound, missing = (tmp_path / name for name in ("aspen", "www", "missing"))
+    top.mkdir()
+    bound.mkdir()
+    fstab.FILE.write_text(f"{top}/files/a {bound} none bind\n{top}/files/b {missing} none bind\n")
+    (note,) = mountpoint.unprotected_notes(mountpoint.protect(str(top)))
+    assert note.endswith(f"`chattr +i`: {top}, {bound}")
 
 
 @pytest.mark.needs("mounts")

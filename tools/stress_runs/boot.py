@@ -230,6 +230,15 @@ def inner(box: Container) -> None:
     assert "ordering cycle" not in box.console.read_text(errors="replace") + box.sh("journalctl")
 
 
+def writable(box: Container) -> None:
+    """without the right to make its mountpoint immutable, the status has one note, also after a restart"""
+    box.write(DROP_IN, "[Service]\nCapabilityBoundingSet=~CAP_LINUX_IMMUTABLE\n")
+    host = with_unit(box)
+    assert host.sh("aspen restart >/dev/null; aspen status").count("`chattr +i`: /mnt/aspen") == 1
+    host.sh(f"rm {DROP_IN}; systemctl daemon-reload; systemctl restart {UNIT}")
+    assert "chattr" not in host.sh("aspen status")
+
+
 def follow_advice(host: Host, *names: str) -> None:
     """Waits until the status names just these units or paths as down, and runs its commands."""
 
@@ -534,7 +543,7 @@ def full_disk(box: Container) -> None:
 STEPS: dict[str, Callable[[Container], None]] = {
     step.__name__: step
     for step in (
-        *(unit, binds, inner, options, takeover, confined, watchdog, mistakes),
+        *(unit, binds, inner, writable, options, takeover, confined, watchdog, mistakes),
         *(habits, late_unit, fstab, minority, client, disasters, full_disk),
     )
 }
