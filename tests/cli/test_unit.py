@@ -123,7 +123,8 @@ def test_a_bind_mount_is_no_local_file_system_even_without_netdev(tmp_path):
     assert {file.name for file in early.glob("*.mount")} == rewritten
     assert "Before=remote-fs.target" in (early / "srv-client.mount").read_text()
     assert {file.name for file in early.glob("local-fs.target.requires/*.mount")} == rewritten
-    assert {folder.stem for folder in late.glob("*.mount.d")} == {*rewritten, "srv-netdev.mount"}
+    lazy = {file.parent.stem for file in late.glob("*.mount.d/aspenfs.conf")}
+    assert lazy == {*rewritten, "srv-netdev.mount"}
 
 
 def test_no_line_that_waits_for_the_mount_is_a_local_file_system(tmp_path):
@@ -152,7 +153,8 @@ def test_no_line_that_waits_for_the_mount_is_a_local_file_system(tmp_path):
     assert {unit.name for unit in units} == set(map(systemd.mount_unit, dependents.values()))
     assert not any("local-fs.target" in unit.read_text() for unit in units)
     assert "ext4 defaults,_netdev 0 2" in (late / "aspenfs-dependents.fstab").read_text()  # for fsck
-    assert "DefaultDependencies=no" in (late / "srv-www-lazy.automount.d/aspenfs.conf").read_text()
+    for below in ("srv-www-.automount", "srv-images-.mount", "mnt-a\\x2db-.mount"):
+        assert "DefaultDependencies=no" in (late / f"{below}.d/aspenfs-inside.conf").read_text()
 
 
 def test_the_mount_unit_fails_with_advice_if_the_service_has_lost_its_mount(place, monkeypatch, capsys):

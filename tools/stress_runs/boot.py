@@ -65,7 +65,7 @@ BINDS = """
 INNER_MOUNTS = """
 tmpfs /mnt/aspen/files/inner tmpfs defaults 0 0
 tmpfs /srv/app/cache tmpfs defaults 0 0
-tmpfs /srv/app/lazy tmpfs x-systemd.automount 0 0
+tmpfs /srv/app/lazy tmpfs x-systemd.automount,nofail 0 0
 /srv/app/cache /srv/cache none bind 0 0
 """
 HOOK = "#!/bin/sh -e\nid -un > /mnt/aspen/files/app/hooked\n"
@@ -227,7 +227,9 @@ def inner(box: Container) -> None:
         for path in ("/mnt/aspen/files/inner", "/srv/app/cache", "/srv/cache"):
             box.sh(f"findmnt --types tmpfs {path}")
         box.sh("systemctl is-active local-fs.target; systemd-analyze verify default.target --man=no")
-    assert "ordering cycle" not in box.console.read_text(errors="replace") + box.sh("journalctl")
+    messages = box.console.read_text(errors="replace") + box.sh("journalctl")
+    cycles = re.findall(".*(?:ordering cycle|Found dependency on).*", messages)
+    assert not cycles, "\n".join(cycles)
 
 
 def writable(box: Container) -> None:
