@@ -116,6 +116,16 @@ class _Connection(HTTPConnection):
         super().close()
 
 
+class _Session(URLLib3Session):  # type: ignore[misc]
+    """Trusts the host's CAs besides botocore's own, unless it is given a bundle."""
+
+    def _get_ssl_context(self) -> Any:
+        context = super()._get_ssl_context()
+        if self._verify is True:
+            context.load_default_certs()
+        return context
+
+
 class BucketTransport:
     """The thread-safe connection pools for botocore's requests. `send` handles its event `before-send`."""
 
@@ -132,7 +142,7 @@ class BucketTransport:
             pools[pool.scheme] = type("Pool", (pool,), {"ConnectionCls": connection})
 
         def session(proxies: Mapping[str, str]) -> Any:
-            http_session = URLLib3Session(
+            http_session = _Session(
                 ca_bundle or True,
                 proxies,
                 stall_s,

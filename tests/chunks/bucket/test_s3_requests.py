@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from botocore.httpsession import URLLib3Session
+from botocore.httpsession import URLLib3Session, get_cert_path
 
 from aspenfs import errors
 from aspenfs.chunks.bucket import logins, ownership
@@ -345,7 +345,7 @@ def test_every_upload_has_a_checksum(proxy: Proxy) -> None:
         assert header in proxy.requests[-1].headers
 
 
-def test_tls_needs_a_trusted_certificate(store: Rclone, tmp_path: Path) -> None:
+def test_tls_needs_a_trusted_certificate(store: Rclone, tmp_path: Path, monkeypatch) -> None:
     make = (
         "openssl req -x509 -newkey ed25519 -nodes -keyout key -out crt -subj /CN=store "
         "-addext subjectAltName=IP:127.0.0.1"
@@ -359,6 +359,15 @@ def test_tls_needs_a_trusted_certificate(store: Rclone, tmp_path: Path) -> None:
         with opened(proxy, {**LOGIN, "AWS_CA_BUNDLE": str(tmp_path / "crt")}) as bucket:
             trio.run(bucket.put, "tls", DATA * 50)
             assert trio.run(bucket.get, "tls") == DATA * 50
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "crt"))  # OpenSSL takes it for the host's CAs
+        monkeypatch.delenv("AWS_CA_BUNDLE", raising=False)
+        monkeypatch.delenv("REQUESTS_CA_BUNDLE", raising=False)
+        with opened(proxy) as bucket:
+            assert trio.run(bucket.get, "tls") == DATA * 50
+        for variable in "AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE":
+            login = {**LOGIN, variable: get_cert_path(True)}
+            with opened(proxy, login) as bucket, pytest.raises(errors.BucketRefused, match="not trusted"):
+                trio.run(bucket.get, "tls")
     plain = S3Requests(BucketAddress(BUCKET, "p", store.endpoint.replace("http", "https")), LOGIN, 50)
     with closing(plain), pytest.raises(errors.BucketUnavailable, match="fails with a TLS error"):
         plain.get("x", 0, None)
