@@ -4,7 +4,7 @@ import errno
 from contextlib import closing
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import lmdb
 import pytest
@@ -12,6 +12,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.cluster.state import database, read_view
 from aspenfs.cluster.transfer.blocks import finish_load
+from aspenfs.host import disk
 
 
 @pytest.fixture
@@ -60,6 +61,24 @@ def test_eio_while_loading_onto_a_full_disk_is_no_space(state: Any, monkeypatch:
     monkeypatch.setattr(state, "free_bytes", lambda: 0)
     with pytest.raises(errors.NoSpace):
         state.load([])
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [(errno.EDQUOT, errors.NoSpace), (errno.ENOSPC, errors.NoSpace), (errno.EIO, errors.SyncFailed)],
+)
+def test_eio_under_a_hidden_quota_is_no_space(
+    state: Any, monkeypatch: pytest.MonkeyPatch, code: int, expected: type[Exception]
+) -> None:
+    cut_short: Any = lmdb.Error("a short write")
+    cut_short.code = errno.EIO
+    probe = MagicMock()
+    probe.__enter__.return_value.write.side_effect = OSError(code, "refused")
+    with monkeypatch.context() as patch:
+        patch.setattr(state, "_env", Mock(begin=Mock(side_effect=cut_short)))
+        patch.setattr(disk.tempfile, "TemporaryFile", Mock(return_value=probe))
+        with pytest.raises(expected):
+            state.apply([], 1)
 
 
 @pytest.mark.parametrize("interrupted", ["snapshot", "adopt"])
