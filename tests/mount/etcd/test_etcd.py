@@ -518,6 +518,45 @@ def test_with_a_certificate_policies_decide(etcd):
         assert json.loads(lines.readline())["error"]["grpc_code"] == 7
 
 
+def test_a_watch_with_a_revoked_token_is_told_to_resume_and_then_to_log_in(etcd):
+    etcd.mount.aspen("secrets", "policy", "put", "app", "-", stdin=POLICY.encode())
+    token = etcd("auth/authenticate", name="ann", password="word")["token"]
+    post = partial(etcd.post, "watch", {"create_request": {"key": "app/a"}}, headers={"Authorization": token})
+    with post() as watch, watch.getresponse() as lines:
+        assert json.loads(lines.readline())["result"]["created"]
+        etcd.mount.aspen("secrets", "write", "auth/token/revoke", f"token={token}")
+        assert json.loads(lines.readline())["error"]["grpc_code"] == 14
+    with post() as watch, watch.getresponse() as lines:
+        assert json.loads(lines.readline())["result"]["cancel_reason"].endswith("invalid auth token")
+
+
+def test_curl_offers_both_protocols_and_gets_the_gateway_over_http2(etcd):
+    url = f"https://{etcd.where.replace('127.0.0.1', 'localhost')}"
+    curl = ["curl", "-qsS", "--noproxy", "*", "--cacert", etcd.mount.base / "a.crt"]
+
+    def ask(path, request=None, token=""):
+        options = ["-H", f"Authorization: {token}", "-w", "\n%{http_version} %{http_code}"]
+        options += ["--data-binary", "@-"] if request else []
+        stdin = json.dumps(convert(request or {}, base64.b64encode))
+        output = subprocess.check_output([*curl, *options, url + path], input=stdin, text=True, timeout=60)
+        body, _, status = output.rpartition("\n")
+        return status, body
+
+    assert ask("/readyz") == ("2 200", "ok\n")
+    assert ask("/v3/kv/range", {"key": "app/curl"}, "wrong")[0] == "2 401"
+    token = json.loads(ask("/v3/auth/authenticate", {"name": "ann", "password": "word"})[1])["token"]
+    create = json.dumps(convert({"create_request": {"key": "app/curl"}}, base64.b64encode))
+    command = [*curl, "-N", "-m", "60", "-H", f"Authorization: {token}", "-d", create, f"{url}/v3/watch"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as watch:
+        try:
+            assert json.loads(watch.stdout.readline())["result"]["created"]
+            assert ask("/v3/kv/put", {"key": "app/curl", "value": 2**20 * "x"}, token)[0] == "2 200"
+            (event,) = json.loads(watch.stdout.readline())["result"]["events"]
+        finally:
+            watch.kill()
+    assert base64.b64decode(event["kv"]["value"]) == 2**20 * b"x"
+
+
 def test_a_certificate_logs_in_until_it_is_revoked(etcd, tmp_path):
     with ControlClient(str(etcd.mount.state / "ctl.sock")) as control:
 

@@ -1,4 +1,4 @@
-"""The gRPC server of a real mount: its statuses for grpcio, floods, a crash, and an unfit library."""
+"""The gRPC server of a real mount: its statuses, floods, a restart, a crash, and an unfit library."""
 
 import json
 import os
@@ -88,6 +88,16 @@ def test_floods_from_peers_that_never_read_leave_the_server_working(mount, port)
     put(port)
     assert server_pid(mount) == pid
     assert "Traceback" not in mount.new_log()
+
+
+def test_a_restart_fails_no_put_and_repeats_none(mount, port):
+    put(port)
+    command = [sys.executable, Path(__file__).with_name("busy_writers.py"), f"127.0.0.1:{port}"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as writers:
+        assert writers.stdout.readline() == "writing\n"
+        mount.restart()
+        output, _ = writers.communicate(timeout=DEADLINE_S)
+    assert (writers.returncode, output) == (0, "")
 
 
 def test_a_server_that_crashes_is_replaced(mount, port):

@@ -30,7 +30,7 @@ class EtcdClient:
     """One connection from the address `remote`, which `disconnect` ends.
 
     `certificates` is the chain that it has shown in TLS. While it is anonymous, a call holds `attempt` to ask
-    the daemon.
+    the daemon, and `on_turn` is called after each turn. `on_authenticated` is called when that ends.
     """
 
     def __init__(self, remote: str, host: _Host, disconnect: Callable[[], object]) -> None:
@@ -40,21 +40,21 @@ class EtcdClient:
         self.certificates: tuple[bytes, ...] = ()
         self.is_new = True  # its first request is still to be served
         self.attempt = asyncio.Lock()
-        self.authenticated = asyncio.Event()
-
-    @property
-    def is_anonymous(self) -> bool:
-        return not self.authenticated.is_set()
+        self.is_anonymous = True
+        self.on_turn: Callable[[], None] = lambda: None
+        self.on_authenticated: Callable[[], None] = lambda: None
 
     def mark_authenticated(self) -> None:
-        self.authenticated.set()
+        self.is_anonymous = False
         self.host.anonymous.pop(self, None)
+        self.on_authenticated()
 
     async def wait_turn(self) -> None:
         """Delays a handshake or a request of an anonymous connection, if its host makes many."""
         if self.is_anonymous:
             await self.host.turns.acquire()
             asyncio.get_running_loop().call_later(_TURN_S, self.host.turns.release)
+            self.on_turn()
 
 
 class EtcdClients:

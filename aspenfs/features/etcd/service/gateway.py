@@ -1,31 +1,33 @@
-"""Serves etcd's JSON gateway on one HTTP/1.1 connection: POST /v3/METHOD, the version and health checks.
+"""Serves etcd's JSON gateway, over HTTP/1.1 or HTTP/2: POST /v3/METHOD, the version and health checks.
 
 Messages have protobuf's JSON form with the API's own field names. A stream of requests is the JSON values of
 the body, and a stream of responses has one line for each.
 """
 
-import asyncio
 import base64
 import json
-from collections.abc import AsyncIterator, Awaitable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Protocol
 from urllib.parse import parse_qs
 
-import h11
 from google.protobuf import json_format
 
 from aspenfs.features.etcd.core.allowance import ANONYMOUS_BYTES_MAX
 from aspenfs.features.etcd.core.messages import METHODS
 from aspenfs.features.etcd.core.status import EtcdError, StatusCode, invalid, unimplemented
-from aspenfs.features.etcd.service.api import CLUSTER_VERSION, REQUEST_BYTES_MAX, VERSION, EtcdApi
+from aspenfs.features.etcd.service.api import (
+    CLUSTER_VERSION,
+    REQUEST_BYTES_MAX,
+    VERSION,
+    WAITING_METHODS,
+    EtcdApi,
+)
 from aspenfs.features.etcd.service.callers import EtcdCaller
 from aspenfs.features.etcd.service.clients import EtcdClient
 from aspenfs.host import serving
 
 _BODY_BYTES_MAX: Final = 2 * REQUEST_BYTES_MAX  # base64 and names make JSON larger
-_IDLE_S: Final = 300  # after which a connection without a running request is closed
-_READ_BYTES: Final = 65_536
 _HTTP_STATUS: Final = {
     StatusCode.UNKNOWN: 500,
     StatusCode.INVALID_ARGUMENT: 400,
@@ -59,8 +61,8 @@ _PROBES: Final = {f"/{probe}".encode(): checks for probe, checks in _CHECKS.item
     f"/{probe}/{check}".encode(): (check,) for probe, checks in _CHECKS.items() for check in checks
 }
 _PLAIN_BASE64: Final = str.maketrans("-_", "+/", "\r\n")
-_JSON: Final = ("content-type", "application/json")
-_TEXT: Final = ("content-type", "text/plain; charset=utf-8")
+JSON: Final = b"application/json"
+_TEXT: Final = b"text/plain; charset=utf-8"
 
 
 def _parse(body: bytes, kind: Any) -> Iterator[Any]:
@@ -113,84 +115,70 @@ def _encode(fields: Any) -> bytes:
     return json.dumps(fields, separators=(",", ":")).encode()
 
 
-class GatewayConnection:
-    """One client of the gateway."""
+def request_bytes_max(client: EtcdClient) -> int:
+    return ANONYMOUS_BYTES_MAX if client.is_anonymous else _BODY_BYTES_MAX
 
-    def __init__(
-        self, api: EtcdApi, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, client: EtcdClient
-    ) -> None:
-        self._api = api
-        self._reader = reader
-        self._writer = writer
-        self._client = client
-        self._http = h11.Connection(h11.SERVER)
-        self._request_bytes = 0  # that were read for the current request
 
-    async def serve(self) -> None:
-        """Answers requests until the client leaves or breaks the protocol."""
-        with suppress(h11.ProtocolError):
-            while isinstance(request := await self._next_event(), h11.Request):
-                await self._client.wait_turn()
-                try:
-                    await self._answer(request)
-                except EtcdError as error:
-                    with suppress(EtcdError):
-                        await self._body()  # so that the connection can be used again
-                    fields = {"error": error.text, "message": error.text, "code": error.code}
-                    await self._respond(_HTTP_STATUS[error.code], fields)
-                self._http.start_next_cycle()  # raises unless the connection can be used again
-                self._request_bytes = 0
+class Exchange(Protocol):
+    """The transport of one request and its response. That is sent by `respond`, or else line by line."""
 
-    async def _next_event(self) -> Any:
-        while (event := self._http.next_event()) is h11.NEED_DATA:
-            size_max = ANONYMOUS_BYTES_MAX if self._client.is_anonymous else _BODY_BYTES_MAX
-            if self._request_bytes >= size_max:
-                if self._http.their_state is h11.IDLE:
-                    raise h11.RemoteProtocolError("the headers are too large")
-                raise invalid("request is too large")
-            async with asyncio.timeout(_IDLE_S):
-                data = await self._reader.read(min(_READ_BYTES, size_max - self._request_bytes))
-            self._request_bytes += len(data)
-            self._http.receive_data(data)
-        return event
-
-    async def _body(self) -> bytes:
+    async def body(self) -> bytes:
         """Returns the rest of the request's body. Raises EtcdError if that is too large."""
-        if self._http.they_are_waiting_for_100_continue:
-            await self._send(h11.InformationalResponse(status_code=100, headers=[]))
-        body = bytearray()
-        while self._http.their_state is h11.SEND_BODY:
-            if isinstance(event := await self._next_event(), h11.Data):
-                body += event.data
-        return bytes(body)
 
-    async def _send(self, *events: Any) -> None:
-        self._client.is_new = False
-        self._writer.write(b"".join(self._http.send(event) or b"" for event in events))
-        await self._writer.drain()
+    async def respond(self, status: int, content_type: bytes, body: bytes) -> None: ...
+
+    async def send_line(self, line: bytes) -> None:
+        """Sends a line of JSON. The first begins a response with the status 200."""
+
+    async def end_lines(self) -> None: ...
+
+    async def while_connected[T](self, work: Awaitable[T]) -> T:
+        """Returns the result of `work`, which may take any time, and is cancelled if the client leaves."""
+
+
+class GatewayRequest:
+    """One request, which `answer` serves."""
+
+    def __init__(self, api: EtcdApi, client: EtcdClient, exchange: Exchange) -> None:
+        self._api = api
+        self._client = client
+        self._exchange = exchange
+        self._has_sent_line = False
+
+    async def answer(self, method: bytes, target: bytes, headers: Mapping[bytes, bytes]) -> None:
+        try:
+            await self._route(method, target, headers)
+        except EtcdError as error:
+            with suppress(EtcdError):
+                await self._exchange.body()  # so that the connection can be used again
+            fields = {"error": error.text, "message": error.text, "code": error.code}
+            await self._respond(_HTTP_STATUS[error.code], fields)
 
     async def _respond(self, status: int, fields: Any) -> None:
-        body, kind = (fields.encode(), _TEXT) if isinstance(fields, str) else (_encode(fields), _JSON)
-        head = h11.Response(status_code=status, headers=[kind, ("content-length", str(len(body)))])
-        await self._send(head, h11.Data(body), h11.EndOfMessage())
+        self._client.is_new = False
+        if isinstance(fields, str):
+            await self._exchange.respond(status, _TEXT, fields.encode())
+        else:
+            await self._exchange.respond(status, JSON, _encode(fields))
 
-    async def _answer(self, request: h11.Request) -> None:
-        path, _, query = request.target.partition(b"?")
-        headers = dict(request.headers)
+    async def _route(self, method: bytes, target: bytes, headers: Mapping[bytes, bytes]) -> None:
+        path, _, query = target.partition(b"?")
         if b"origin" in headers:  # any page in a browser on this host could otherwise change keys
             raise EtcdError(StatusCode.PERMISSION_DENIED, "aspenfs: requests from web pages are refused")
-        if request.method == b"GET" and path == b"/version":
-            await self._body()
+        if method == b"GET" and path == b"/version":
+            await self._exchange.body()
             return await self._respond(200, {"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION})
-        if request.method == b"GET" and path == b"/health":
+        if method == b"GET" and path == b"/health":
             return await self._health(query.decode("latin-1"))
-        if request.method == b"GET" and path in _PROBES:
+        if method == b"GET" and path in _PROBES:
             return await self._probe(_PROBES[path], query.decode("latin-1"))
-        if request.method != b"POST" or path not in _ROUTES:
-            raise unimplemented(f"{request.method.decode()} {path.decode(errors='replace'):.100}")
+        if method != b"POST" or path not in _ROUTES:
+            raise unimplemented(
+                f"{method.decode(errors='replace'):.100} {path.decode(errors='replace'):.100}"
+            )
         return await self._call(_ROUTES[path], headers)
 
-    async def _call(self, name: str, headers: dict[bytes, bytes]) -> None:
+    async def _call(self, name: str, headers: Mapping[bytes, bytes]) -> None:
         """Serves a method of the API. It reads the body only once the caller is admitted."""
         api = self._api
         needs_leader = headers.get(b"grpc-metadata-hasleader") == b"true"
@@ -198,21 +186,21 @@ class GatewayConnection:
         caller = api.caller(self._client, token, needs_leader=needs_leader)
         method = METHODS[name]
         await api.admit(name, caller)
-        messages = _parse(await self._body(), method.request)
+        messages = _parse(await self._exchange.body(), method.request)
         if method.streams_requests:
-            return await self._while_connected(self._stream(name, _each(messages), caller))
+            return await self._exchange.while_connected(self._stream(name, _each(messages), caller))
         message = next(messages)
         if next(messages, None) is not None:
             raise invalid("this method takes exactly one request")
         if method.streams_responses:
-            return await self._while_connected(self._stream(name, message, caller))
+            return await self._exchange.while_connected(self._stream(name, message, caller))
         call = api.call(name, message, caller)
-        may_wait = name in ("Lock", "Campaign")
-        response = await (self._while_connected(call) if may_wait else call)
+        may_wait = name in WAITING_METHODS
+        response = await (self._exchange.while_connected(call) if may_wait else call)
         return await self._respond(200, _fields(response))
 
     async def _health(self, query: str) -> None:
-        await self._body()
+        await self._exchange.body()
         api = self._api
         options = query.split("&")
         if alarms := [alarm for alarm in api.alarms if f"exclude={alarm}" not in options]:
@@ -224,7 +212,7 @@ class GatewayConnection:
         return await self._respond(200, {"health": "true"})
 
     async def _probe(self, checks: Sequence[str], query: str) -> None:
-        await self._body()
+        await self._exchange.body()
         options = parse_qs(query, keep_blank_values=True)
         causes = {
             check: await self._api.probe(check) for check in checks if check not in options.get("exclude", ())
@@ -238,38 +226,17 @@ class GatewayConnection:
 
     async def _stream(self, name: str, request: Any, caller: EtcdCaller) -> None:
         async def send(fields: Any) -> None:
-            is_first = self._http.our_state is h11.SEND_RESPONSE
-            head = [h11.Response(status_code=200, headers=[_JSON])] if is_first else []
-            await self._send(*head, h11.Data(_encode(fields) + b"\n"))
+            self._client.is_new = False
+            self._has_sent_line = True
+            await self._exchange.send_line(_encode(fields) + b"\n")
 
         try:
             await self._api.stream(
                 name, request, lambda response: send({"result": _fields(response)}), caller
             )
         except EtcdError as error:
-            if self._http.our_state is h11.SEND_RESPONSE:
+            if not self._has_sent_line:
                 raise
             status = _HTTP_STATUS[error.code]
             await send({"error": {"grpc_code": error.code, "http_code": status, "message": error.text}})
-        await self._send(h11.EndOfMessage())
-
-    async def _while_connected[T](self, work: Awaitable[T]) -> T:
-        """Returns the result of `work`. If the client leaves first, cancels it and raises ConnectionError."""
-        working = asyncio.ensure_future(work)
-        leaving = asyncio.create_task(self._wait_for_end())
-        await asyncio.wait((working, leaving), return_when=asyncio.FIRST_COMPLETED)
-        working.cancel()
-        leaving.cancel()
-        await asyncio.wait((working, leaving))
-        if working.cancelled():
-            raise ConnectionResetError
-        return working.result()
-
-    async def _wait_for_end(self) -> None:
-        """Returns when the client leaves, or has sent too much ahead."""
-        with suppress(OSError):
-            while len(self._http.trailing_data[0]) < _BODY_BYTES_MAX:
-                data = await self._reader.read(_READ_BYTES)
-                if not data:
-                    return
-                self._http.receive_data(data)  # the next request
+        await self._exchange.end_lines()

@@ -6,6 +6,7 @@ all use of ctypes, and nothing of gRPC.
 """
 
 import ctypes
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from ctypes import (
     CFUNCTYPE,
@@ -31,10 +32,13 @@ from aspenfs import errors
 LIBRARY: Final = "libnghttp2.so.14"
 _PACKAGE: Final = "the package libnghttp2-14 (outside Debian and Ubuntu: libnghttp2)"
 
-# From RFC 9113: the types of frames and their flag (§6), settings (§6.5.2), and the codes of errors (§7).
+# From RFC 9113: the types of frames and their flags (§6), settings (§6.5.2), and the codes of errors (§7).
 _DATA: Final = 0
 _HEADERS: Final = 1
+_PING: Final = 6
+_GOAWAY: Final = 7
 _END_STREAM: Final = 1
+_ACK: Final = 1
 _MAX_CONCURRENT_STREAMS: Final = 3
 _INITIAL_WINDOW_SIZE: Final = 4
 _MAX_HEADER_LIST_SIZE: Final = 6
@@ -54,6 +58,9 @@ _DATA_FLAG_NO_END_STREAM: Final = 2
 _RESETS_AT_ONCE: Final = 32_768
 _RESETS_PER_S: Final = 1_000
 _CONTINUATIONS_MAX: Final = 8  # of one block of headers
+# From version 1.71 on, the library ends a connection that has over 5,000 frames queued. There may be more
+# calls than that, so their responses wait outside it while it has this many.
+_QUEUED_FRAMES_MAX: Final = 1_000
 
 # Each function without the prefix `nghttp2_`, with the types of its result and of its arguments.
 _FUNCTIONS: Final[Mapping[str, tuple[Any, ...]]] = {
@@ -73,6 +80,7 @@ _FUNCTIONS: Final[Mapping[str, tuple[Any, ...]]] = {
     "session_consume_connection": (c_int, c_void_p, c_size_t),
     "session_consume_stream": (c_int, c_void_p, c_int32, c_size_t),
     "session_del": (None, c_void_p),
+    "session_get_outbound_queue_size": (c_size_t, c_void_p),
     "session_get_stream_remote_close": (c_int, c_void_p, c_int32),
     "session_mem_recv": (c_ssize_t, c_void_p, c_char_p, c_size_t),
     "session_mem_send": (c_ssize_t, c_void_p, c_void_p),
@@ -81,9 +89,12 @@ _FUNCTIONS: Final[Mapping[str, tuple[Any, ...]]] = {
     "session_set_local_window_size": (c_int, c_void_p, c_uint8, c_int32, c_int32),
     "session_want_read": (c_int, c_void_p),
     "session_want_write": (c_int, c_void_p),
+    "submit_goaway": (c_int, c_void_p, c_uint8, c_int32, c_uint32, c_void_p, c_size_t),
+    "submit_ping": (c_int, c_void_p, c_uint8, c_void_p),
     "submit_response": (c_int, c_void_p, c_int32, c_void_p, c_size_t, c_void_p),
     "submit_rst_stream": (c_int, c_void_p, c_uint8, c_int32, c_uint32),
     "submit_settings": (c_int, c_void_p, c_uint8, c_void_p, c_size_t),
+    "submit_shutdown_notice": (c_int, c_void_p),
     "submit_trailer": (c_int, c_void_p, c_int32, c_void_p, c_size_t),
 }
 
@@ -136,7 +147,7 @@ class Stream(Protocol):
         """Notes that the stream has ended in both directions, or was reset. No other call follows."""
 
     def take(self, size: int) -> tuple[bytes, Fields | None]:
-        """Returns up to `size` bytes of the response. With its last ones come the trailers."""
+        """Returns up to `size` bytes of the response. With its last ones come the trailers, maybe empty."""
 
 
 def fields(headers: Mapping[bytes, bytes]) -> Fields:
@@ -201,7 +212,7 @@ def _require(result: int) -> None:
         raise MemoryError(f"libnghttp2 has returned {result}")
 
 
-class Http2Session:
+class Http2Session[S: Stream]:
     """One connection. `close` must end it, and no method may be called after that.
 
     `open_stream` gets the id and the headers of each request. A stream may be sent `window_bytes` that it has
@@ -210,7 +221,7 @@ class Http2Session:
 
     def __init__(
         self,
-        open_stream: Callable[[int, Mapping[bytes, bytes]], Stream],
+        open_stream: Callable[[int, Mapping[bytes, bytes]], S],
         *,
         streams_max: int,
         window_bytes: int,
@@ -219,7 +230,12 @@ class Http2Session:
         self._library = library = _load()
         self._open_stream = open_stream
         self._header_bytes_max = header_bytes_max
-        self._streams: dict[int, Stream] = {}  # by their ids, from their last header until they are closed
+        self.streams: dict[int, S] = {}  # by their ids, from their last header until they are closed
+        self.is_refusing = False  # it opens no further stream
+        self._last_stream_id = 0  # of those that it has opened
+        self._is_end_announced = False
+        # The headers of a stream's response and whether it has a body, from `respond` until they are queued.
+        self._responses: OrderedDict[int, tuple[Fields, bool]] = OrderedDict()
         self._headers: dict[bytes, bytes] = {}  # of the block that is being parsed; blocks never overlap
         self._header_bytes = 0
         self._failure: BaseException | None = None  # of a callback
@@ -245,12 +261,35 @@ class Http2Session:
         """Returns the bytes to send, up to the frame that reaches `size`. Raises like `receive`."""
         frames = []
         start = c_void_p()
+        self._queue_responses()
         while size > 0 and (count := self._library.session_mem_send(self._handle, byref(start))):
             if count < 0:
                 raise self._failure or ConnectionAbortedError
             frames.append(ctypes.string_at(start, count))
             size -= count
+            self._queue_responses()
         return b"".join(frames)
+
+    def _queue_responses(self) -> None:
+        library = self._library
+        while self._responses and library.session_get_outbound_queue_size(self._handle) < _QUEUED_FRAMES_MAX:
+            stream_id, (headers, has_body) = self._responses.popitem(last=False)
+            provider = _PROVIDER if has_body else None
+            _require(library.submit_response(self._handle, stream_id, headers, len(headers), provider))
+
+    def announce_end(self) -> None:
+        """Sends a GOAWAY that still allows the requests in flight (RFC 9113 §6.8), and then a ping.
+
+        The client opens no stream after its answer to that ping, upon which `refuse_streams` is called.
+        """
+        self._is_end_announced = True
+        _require(self._library.submit_shutdown_notice(self._handle))
+
+    def refuse_streams(self) -> None:
+        """Sends the last GOAWAY. It tells the client which requests were not begun, and can be repeated."""
+        if not self.is_refusing:
+            self.is_refusing = True
+            _require(self._library.submit_goaway(self._handle, 0, self._last_stream_id, _NO_ERROR, None, 0))
 
     @property
     def is_over(self) -> bool:
@@ -260,8 +299,7 @@ class Http2Session:
 
     def respond(self, stream_id: int, headers: Fields, *, has_body: bool) -> None:
         """Begins a stream's one response. Its body and trailers come from the stream's `take`."""
-        provider = _PROVIDER if has_body else None
-        _require(self._library.submit_response(self._handle, stream_id, headers, len(headers), provider))
+        self._responses[stream_id] = headers, has_body
 
     def resume(self, stream_id: int) -> None:
         """Notes that a stream has more for `take`."""
@@ -276,8 +314,8 @@ class Http2Session:
         """Closes all streams, and frees the session."""
         self._library.session_del(self._handle)
         del self._handle  # so that a later call raises, and does not use freed memory
-        while self._streams:
-            self._streams.popitem()[1].on_close()
+        while self.streams:
+            self.streams.popitem()[1].on_close()
 
     # --- the library's callbacks ---
 
@@ -301,7 +339,7 @@ class Http2Session:
         return 0
 
     def _on_data(self, flags: int, stream_id: int, data: int, size: int) -> int:
-        if stream := self._streams.get(stream_id):
+        if stream := self.streams.get(stream_id):
             stream.on_data(ctypes.string_at(data, size))
         # Only the windows of streams hold a client back, so that one stream cannot block the others.
         _require(self._library.session_consume_connection(self._handle, size))
@@ -309,36 +347,46 @@ class Http2Session:
 
     def _on_frame(self, address: int) -> int:
         frame = _Frame.from_address(address)
+        if frame.type == _PING and frame.flags & _ACK and self._is_end_announced:
+            self.refuse_streams()
         if frame.type not in (_DATA, _HEADERS):
             return 0
-        stream = self._streams.get(frame.stream_id)
-        if stream is None and frame.type == _HEADERS:  # a stream's later headers are trailers, and ignored
-            stream = self._streams[frame.stream_id] = self._open_stream(frame.stream_id, self._headers)
+        stream = self.streams.get(frame.stream_id)
+        is_new = stream is None and frame.type == _HEADERS  # a stream's later headers are ignored
+        # The library accepts streams until the last GOAWAY has left, and their client will repeat those.
+        if is_new and not self.is_refusing:
+            stream = self.streams[frame.stream_id] = self._open_stream(frame.stream_id, self._headers)
+            self._last_stream_id = frame.stream_id
         if stream is not None and frame.flags & _END_STREAM:
             stream.on_end()
         return 0
 
     def _on_sent_frame(self, address: int) -> int:
-        """Closes a stream whose response has ended before its request (RFC 9113 §8.1)."""
         frame = _Frame.from_address(address)
-        ends_response = frame.type == _HEADERS and frame.flags & _END_STREAM
+        if frame.type == _GOAWAY and self._is_end_announced and not self.is_refusing:
+            _require(self._library.submit_ping(self._handle, 0, None))  # any earlier, it would overtake this
+        # A stream whose response has ended before its request is closed (RFC 9113 §8.1).
+        ends_response = frame.type in (_DATA, _HEADERS) and frame.flags & _END_STREAM
         if ends_response and not self._library.session_get_stream_remote_close(self._handle, frame.stream_id):
             self._reset(frame.stream_id, _NO_ERROR)
         return 0
 
     def _on_close(self, stream_id: int, code: int) -> int:
-        if stream := self._streams.pop(stream_id, None):
+        self._responses.pop(stream_id, None)
+        if stream := self.streams.pop(stream_id, None):
             stream.on_close()
         return 0
 
     def _on_read(self, stream_id: int, buffer: int, size: int, flags: Any, source: int) -> int:
-        data, trailers = self._streams[stream_id].take(size)
+        data, trailers = self.streams[stream_id].take(size)
         assert len(data) <= size
         ctypes.memmove(buffer, data, len(data))
         if trailers is None:
             return len(data) or _ERR_DEFERRED
-        flags[0] = _DATA_FLAG_EOF | _DATA_FLAG_NO_END_STREAM
-        _require(self._library.submit_trailer(self._handle, stream_id, trailers, len(trailers)))
+        flags[0] = _DATA_FLAG_EOF
+        if len(trailers):
+            flags[0] |= _DATA_FLAG_NO_END_STREAM
+            _require(self._library.submit_trailer(self._handle, stream_id, trailers, len(trailers)))
         return len(data)
 
     def _reset(self, stream_id: int, code: int) -> None:

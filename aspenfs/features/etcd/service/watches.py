@@ -49,6 +49,25 @@ async def watch(
         stream.close()
 
 
+async def refuse_watches(requests: AsyncIterator[Any], refusal: EtcdError) -> AsyncGenerator[Any]:
+    """Yields the responses of a stream whose caller has no valid login. They tell it nothing of the cluster.
+
+    Like etcd, it refuses each watch and never ends. jetcd logs in again only after such a response.
+    """
+    async for request in requests:
+        if request.HasField("create_request"):
+            yield pb.WatchResponse(
+                header={}, watch_id=_NO_WATCH, created=True, canceled=True, cancel_reason=_reason(refusal)
+            )
+    await asyncio.Event().wait()
+
+
+def _reason(refusal: EtcdError) -> str:
+    """Returns an error in the form that etcd's clients match in a cancelled watch."""
+    name = refusal.code.name.title().replace("_", "")
+    return f"rpc error: code = {name} desc = {refusal.text}"
+
+
 class _Stream:
     def __init__(self, link: DaemonLink, caller: EtcdCaller | None) -> None:
         self.link = link
@@ -139,8 +158,7 @@ class _Stream:
             try:
                 await self._caller.check([need])
             except EtcdError as error:
-                name = error.code.name.title().replace("_", "")  # etcd's clients match this form
-                refusal = f"rpc error: code = {name} desc = {error.text}"
+                refusal = _reason(error)
         if refusal:
             await self.link.refresh_view()
             self.send(

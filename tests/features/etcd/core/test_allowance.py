@@ -27,3 +27,14 @@ def test_calls_and_bytes_are_counted_however_they_arrive(step):
     allowed = PREFACE + call * ANONYMOUS_CALLS_MAX
     assert len(allowed) <= passed(allowed + call, step) < len(allowed) + 9  # never the next frame's header
     assert passed(PREFACE + frame(0, bytes(100_000)), step) == ANONYMOUS_BYTES_MAX
+
+
+@pytest.mark.parametrize("step", [1, 7, 10**6])
+def test_each_extension_allows_one_more_call(step):
+    call = frame(1, bytes(1000)) + frame(0, b"")
+    data, allowance, count = PREFACE + 100 * call, Http2Allowance(), 0
+    for extension_count in range(50):
+        while taken := allowance.take(data[count : count + step]):
+            count += taken
+        assert (count - len(PREFACE)) // len(call) == ANONYMOUS_CALLS_MAX + extension_count
+        allowance.extend()

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from aspenfs.features.etcd.service.gateway import GatewayConnection
+from aspenfs.features.etcd.service.http1_connection import Http1Connection
 
 
 @pytest.mark.parametrize(
@@ -25,7 +25,7 @@ def test_a_serializable_check_needs_only_this_member(query, failure, status):
         reader = asyncio.StreamReader()
         reader.feed_data(f"GET /health{query} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
         reader.feed_eof()
-        await GatewayConnection(api, reader, writer, Mock(wait_turn=AsyncMock())).serve()
+        await Http1Connection(api, reader, writer, Mock(wait_turn=AsyncMock())).serve()
 
     asyncio.run(ask())
     assert int(writer.write.call_args.args[0].split()[1]) == status

@@ -1,4 +1,4 @@
-"""gRPC's framing and the bounds of a connection, with the real libnghttp2 and an API that echoes."""
+"""gRPC's framing, and a connection's bounds and end, with the real libnghttp2 and an API that echoes."""
 
 import asyncio
 import gzip
@@ -21,11 +21,11 @@ from hyperframe.frame import (
 from aspenfs.features.etcd.core.allowance import ANONYMOUS_CALLS_MAX
 from aspenfs.features.etcd.core.messages import METHODS, pb
 from aspenfs.features.etcd.core.status import EtcdError, StatusCode
-from aspenfs.features.etcd.service import grpc_connection, nghttp2
+from aspenfs.features.etcd.service import http2_connection, nghttp2
 from aspenfs.features.etcd.service.clients import EtcdClients
-from aspenfs.features.etcd.service.grpc_connection import GrpcConnection, GrpcConnections
+from aspenfs.features.etcd.service.http2_connection import Http2Connection, Http2Connections
 from aspenfs.limits import KIB, MIB
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, NEVER_S
 from tests.support.web.grpc_frames import START, data, header_block, headers, message, parse
 
 PUT, LOCK, WATCH = (header_block(METHODS[name].path) for name in ("Put", "Lock", "Watch"))
@@ -73,7 +73,7 @@ class Peer:
     def __init__(self, connections=None, *, is_checked=False):
         self.api, self.received, self.is_reading = EchoingApi(), bytearray(), True
         client = EtcdClients(64, is_checked=is_checked).admit("192.0.2.1", Mock())
-        self.connection = GrpcConnection(self.api, client, connections or GrpcConnections())
+        self.connection = Http2Connection(self.api, client, connections or Http2Connections())
         self.connection.connection_made(self)
         self.send = self.connection.data_received
         self.send(START)
@@ -243,10 +243,10 @@ async def test_nothing_is_parsed_while_the_peer_does_not_read():
 def test_a_flood_of_resets_is_parsed_in_steps_and_ended(monkeypatch):
     async def main():
         peer, sent_count = Peer(), 0
+        block = b"\x0f\x10\x10application/grpc"  # one header, so that the test is short
         while not peer.is_closed:
             streams = range(2 * sent_count + 1, 2 * (sent_count + 5000), 2)
-            # Each call has one header, so that the test is short.
-            peer.send(b"".join(headers(one, b"\x84") + RstStreamFrame(one, 8).serialize() for one in streams))
+            peer.send(b"".join(headers(one, block) + RstStreamFrame(one, 8).serialize() for one in streams))
             assert peer.api.started_count - sent_count < 1000
             sent_count += 5000
             await until(lambda: peer.is_reading or peer.is_closed)
@@ -278,14 +278,14 @@ def test_a_flood_of_streams_is_refused(monkeypatch):
         await until(lambda: peer.is_closed)
         assert (peer.api.started_count, len(peer.frames(GoAwayFrame))) == (100, 1)
 
-    monkeypatch.setattr(grpc_connection, "_STREAMS_MAX", 100)
+    monkeypatch.setattr(http2_connection, "_STREAMS_MAX", 100)
     asyncio.run(main())
 
 
 @pytest.mark.parametrize("holding", ["requests", "responses", "calls"])
 def test_the_connection_that_holds_the_most_is_closed(holding, caplog):
     async def main():
-        connections = GrpcConnections(MIB)
+        connections = Http2Connections(MIB)
         modest, greedy = Peer(connections), Peer(connections)
         modest.send(headers(1, PUT) + data(1, REQUEST[:-1], is_last=False))
         large = message(pb.PutRequest(value=bytes(200 * KIB)).SerializeToString())
@@ -316,16 +316,116 @@ def test_an_anonymous_connection_has_only_its_allowance(monkeypatch):
         await until(lambda: len(known.statuses()) == 20 and inflating.statuses())
         assert inflating.statuses() == {1: 8}
 
-        monkeypatch.setattr(grpc_connection, "_TOKEN_S", 0)
+        monkeypatch.setattr(http2_connection, "_TOKEN_S", 0)
         calling, pinging = Peer(is_checked=True), Peer(is_checked=True)
         calling.send(calls({"token": "wrong"}))
         pinging.send(5000 * PING)
         await until(lambda: calling.is_closed and pinging.is_closed)
-        assert calling.api.started_count == ANONYMOUS_CALLS_MAX
+        assert ANONYMOUS_CALLS_MAX <= calling.api.started_count < 20  # a turn allows one more
         assert len(pinging.received) < 17 * KIB
 
-    monkeypatch.setattr(grpc_connection, "_TOKEN_S", DEADLINE_S)
+    monkeypatch.setattr(http2_connection, "_TOKEN_S", DEADLINE_S)
     asyncio.run(main())
+
+
+def test_an_anonymous_connection_gets_further_calls_in_turns_but_cannot_keep_them_open(monkeypatch):
+    async def main():
+        probing, streams = Peer(is_checked=True), range(1, 60, 2)
+        probe = header_block("/version", {":method": "GET", "content-type": "", "padding": 1000 * "x"})
+        for stream in streams:
+            probing.send(headers(stream, probe) + data(stream, b""))
+            await until(lambda: probing.body(stream) or probing.is_closed)  # noqa: B023 – it is awaited here
+        assert all(b"etcdserver" in probing.body(stream) for stream in streams)
+        assert probing.connection._eviction is None
+
+        late, holding = Peer(is_checked=True), Peer(is_checked=True)
+        watches = b"".join(headers(stream, WATCH) for stream in streams)
+        late.send(watches + headers(61, header_block(METHODS["Put"].path, {"token": "valid"})))
+        await until(lambda: not late.connection.client.is_anonymous or late.is_closed)
+        assert not late.is_closed
+
+        monkeypatch.setattr(http2_connection, "_TOKEN_S", 0.5)
+        holding.send(watches)
+        await until(lambda: holding.is_closed)
+
+    monkeypatch.setattr(http2_connection, "_TOKEN_S", DEADLINE_S)
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("is_checked", "size"), [(True, 20 * KIB), (False, 4 * MIB)])
+def test_the_gateway_refuses_a_body_that_is_too_large(is_checked, size):
+    async def main():
+        peer, block = Peer(is_checked=is_checked), header_block("/v3/kv/put", {"content-type": ""})
+        await settle()
+        peer.send(headers(1, block) + data(1, bytes(size), is_last=False))
+        await until(lambda: peer.body(1) or peer.is_closed)
+        assert b"request is too large" in peer.body(1)
+
+    asyncio.run(main())
+
+
+def test_going_away_serves_the_calls_in_flight_and_begins_no_later_one(monkeypatch):
+    async def main():
+        peer = Peer()
+        peer.send(headers(1, WATCH))
+        peer.connection.go_away()
+        await settle()
+        notice, ping = parse(peer.received)[-2:]
+        assert (notice.last_stream_id, notice.error_code) == (2**31 - 1, 0)
+        assert not peer.connection.is_drained
+
+        confirmation = PingFrame(opaque_data=ping.opaque_data, flags=["ACK"]).serialize()
+        peer.send(headers(3, PUT) + confirmation + headers(5, PUT) + data(5, REQUEST))
+        await settle()
+        assert peer.frames(GoAwayFrame)[-1].last_stream_id == 3
+        assert not peer.connection.is_drained
+        peer.send(data(3, REQUEST))
+        await settle()
+        assert (peer.statuses(), peer.api.started_count, peer.connection.is_drained) == ({3: 0}, 2, True)
+
+        monkeypatch.setattr(http2_connection, "_CONFIRMATION_S", 0)
+        mute = Peer()
+        mute.connection.go_away()
+        await until(lambda: mute.is_closed)
+        assert mute.frames(GoAwayFrame)[-1].last_stream_id == 0
+
+    monkeypatch.setattr(http2_connection, "_CONFIRMATION_S", NEVER_S)
+    asyncio.run(main())
+
+
+@run
+async def test_many_responses_at_once_stay_within_the_queue_of_newer_libraries():
+    peer, streams = Peer(), range(1, 12_000, 2)
+    session = peer.connection.session
+    peer.send(b"".join(headers(stream, PUT) for stream in streams))
+    await until(lambda: peer.api.started_count == len(streams))
+    sizes = []
+
+    def write(output):
+        sizes.append(session._library.session_get_outbound_queue_size(session._handle))
+        peer.received += output
+
+    peer.write = write
+    for stream in session.streams.values():
+        stream.on_end()  # all fail in one pass of the loop, as when the leader is lost
+    await until(lambda: not session.streams)
+    assert len(peer.statuses()) == len(streams)
+    assert max(sizes) < 5_000
+
+
+@run
+async def test_an_avoided_member_is_silent_until_it_has_a_request_or_is_wanted_again():
+    connections = Http2Connections()
+    earlier = Peer(connections)
+    connections.set_avoided(True)
+    waiting, probing = Peer(connections), Peer(connections)
+    probing.send(headers(1, header_block("/version", {":method": "GET", "content-type": ""})) + data(1, b""))
+    connections.set_avoided(True)
+    await settle()
+    assert (earlier.is_closed, waiting.received, b"etcdserver" in probing.body(1)) == (True, b"", True)
+    connections.set_avoided(False)
+    await settle()
+    assert waiting.frames(SettingsFrame)
 
 
 def random_traffic(rng):
@@ -359,7 +459,7 @@ def random_traffic(rng):
 
 def test_random_traffic_gets_valid_answers_and_leaves_nothing_behind(caplog):
     async def main():
-        connections, seen_statuses = GrpcConnections(), set()
+        connections, seen_statuses = Http2Connections(), set()
         for seed in range(300):
             rng, peer = random.Random(seed), Peer(connections)
             traffic = random_traffic(rng)
