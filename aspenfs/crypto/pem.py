@@ -134,8 +134,7 @@ def _touch(*_: object) -> None:
 
 def pem(label: str, der: bytes) -> str:
     """Encodes `der` as a PEM block without a trailing newline, as Vault does."""
-    encoded = base64.b64encode(der).decode()
-    body = "\n".join(encoded[at : at + 64] for at in range(0, len(encoded), 64))
+    body = base64.b64encode(der, wrapcol=64).decode()
     return f"-----BEGIN {label}-----\n{body}\n-----END {label}-----"
 
 

@@ -15,7 +15,7 @@ _PIECE: Final = re.compile(r"[\w-]+", re.ASCII)
 
 
 def encode(prefix: str, data: bytes) -> str:
-    return prefix + base64.urlsafe_b64encode(data + _checksum(data)).rstrip(b"=").decode("ascii")
+    return prefix + base64.urlsafe_b64encode(data + _checksum(data), padded=False).decode("ascii")
 
 
 def find(prefix: str, text: str) -> bytes | None:
@@ -39,7 +39,7 @@ def find(prefix: str, text: str) -> bytes | None:
 
 def _verified(body: str) -> bytes | None:
     try:
-        data = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
+        data = base64.b64decode(body, altchars=b"-_", validate=True, padded=False)
     except binascii.Error:
         return None
     packed = data[:-_CHECKSUM_BYTES]

@@ -30,8 +30,7 @@ def encode(pieces: Iterable[bytes]) -> Iterator[bytes]:
     source = ByteStreamReader(pieces)
     yield BEGIN + b"\n"
     while block := source.read(_LINE_BYTES * 1024):
-        text = base64.b64encode(block)
-        yield b"".join(text[at : at + _COLUMNS] + b"\n" for at in range(0, len(text), _COLUMNS))
+        yield base64.b64encode(block, wrapcol=_COLUMNS) + b"\n"
     yield END + b"\n"
 
 
@@ -49,7 +48,7 @@ def decode(source: ByteStreamReader) -> Iterator[bytes]:
     if _line(source) != BEGIN:
         raise _malformed("the first line is not the BEGIN line of an age file")
     while full := _FULL_LINES.match(source.peek(_LINES * (_COLUMNS + 2))):
-        yield base64.b64decode(source.read(full.end()).translate(None, b"\r\n"))
+        yield base64.b64decode(source.read(full.end()), ignorechars=b"\r\n")
     line = _line(source)
     if line != END:
         yield _decoded(line)
@@ -74,9 +73,9 @@ def _line(source: ByteStreamReader) -> bytes:
 
 def _decoded(line: bytes) -> bytes:
     try:
-        data = base64.b64decode(line, validate=True)
+        data = base64.b64decode(line, validate=True, canonical=True)
     except binascii.Error, ValueError:
         data = b""
-    if not data or base64.b64encode(data) != line:
+    if not data:
         raise _malformed("expected a line of base64 data")
     return data

@@ -38,7 +38,7 @@ def malformed(cause: str) -> errors.InvalidArgument:
 
 
 def encode_base64(data: bytes) -> str:
-    return base64.b64encode(data).decode().rstrip("=")
+    return base64.b64encode(data, padded=False).decode()
 
 
 def decode_base64(text: str, size: int | None = None) -> bytes:
@@ -46,11 +46,9 @@ def decode_base64(text: str, size: int | None = None) -> bytes:
     another length.
     """
     try:
-        data = base64.b64decode(text + "=" * (-len(text) % 4), validate=True)
+        data = base64.b64decode(text, validate=True, padded=False, canonical=True)
     except binascii.Error, ValueError:
-        raise malformed("malformed base64") from None
-    if encode_base64(data) != text:
-        raise malformed("non-canonical base64")
+        raise malformed("malformed or non-canonical base64") from None
     if size is not None and len(data) != size:
         raise malformed(f"expected {size} bytes, got {len(data)}")
     return data

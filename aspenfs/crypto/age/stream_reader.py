@@ -21,9 +21,8 @@ class ByteStreamReader:
 
     def read(self, size: int) -> bytes:
         """Consumes and returns `size` bytes, or fewer at the end of the input."""
-        data = self.peek(size)
-        del self._buffer[: len(data)]
-        return data
+        self._fill(size)
+        return self._buffer.take_bytes(min(size, len(self._buffer)))
 
     def line(self, limit: int) -> bytes:
         """Reads a line including its line feed. It has none if the input ends or `limit` bytes are reached

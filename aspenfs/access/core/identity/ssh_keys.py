@@ -41,7 +41,7 @@ class PersonalKey:
 
 def fingerprint_of(wire: bytes) -> str:
     """Returns the fingerprint of a key in SSH's wire format, which is the base64 of a .pub file decoded."""
-    return "SHA256:" + base64.b64encode(hashlib.sha256(wire).digest()).decode().rstrip("=")
+    return "SHA256:" + base64.b64encode(hashlib.sha256(wire).digest(), padded=False).decode()
 
 
 def read_key(pasted: str, now_ns: int) -> PersonalKey:

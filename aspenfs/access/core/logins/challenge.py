@@ -42,7 +42,7 @@ class Challenge(NamedTuple):
     def parse(cls, id_: str) -> Self:
         """Is the inverse of `id`, and verifies nothing. Raises InvalidArgument."""
         with suppress(ValueError, RecursionError):
-            match json.loads(urlsafe_b64decode(id_[:_ID_CHARS_MAX] + "==")):
+            match json.loads(urlsafe_b64decode(id_[:_ID_CHARS_MAX])):
                 case [str(), str(), int(), str(), str(), str()] as parts:
                     if all(str(part).isprintable() for part in parts):
                         return cls(*parts)
@@ -50,7 +50,7 @@ class Challenge(NamedTuple):
 
     @property
     def id(self) -> str:
-        return urlsafe_b64encode(json.dumps(self, ensure_ascii=False).encode()).decode().rstrip("=")
+        return urlsafe_b64encode(json.dumps(self, ensure_ascii=False).encode(), padded=False).decode()
 
     @property
     def url(self) -> str:

@@ -267,7 +267,7 @@ class PasswordUsers:
             former, revision = await self._read(name)
             if former is None:
                 return False
-            salt = b64encode(self._context.entropy.random_bytes(_SALT_BYTES)).decode().rstrip("=")
+            salt = b64encode(self._context.entropy.random_bytes(_SALT_BYTES), padded=False).decode()
             user = replace(former, hashed=_PARAMETERS + salt + _NO_PASSWORD)
             with suppress(errors.Conflict):
                 await self._storage.commit({row: json.dumps(asdict(user)).encode()}, {row: revision})

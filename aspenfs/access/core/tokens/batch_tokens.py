@@ -50,7 +50,7 @@ class BatchTokenCipher:
     async def seal(self, token: dict[str, Any]) -> str:
         nonce = self._entropy.random_bytes(_NONCE_BYTES)
         sealed = (await self._cipher()).encrypt(nonce, msgpack.packb(token), _AAD)
-        shown = PREFIX + urlsafe_b64encode(nonce + sealed).decode().rstrip("=")
+        shown = PREFIX + urlsafe_b64encode(nonce + sealed, padded=False).decode()
         if len(shown) > SHOWN_MAX:
             raise errors.InvalidArgument(
                 f"the batch token would be too large (limit {SHOWN_MAX} characters): "
@@ -66,7 +66,7 @@ class BatchTokenCipher:
         if len(shown) > SHOWN_MAX or not text.isascii():
             return None
         try:
-            sealed = urlsafe_b64decode(text + "=" * (-len(text) % 4))
+            sealed = urlsafe_b64decode(text)
             opened = (await self._cipher()).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], _AAD)
         except InvalidTag, ValueError:
             return None

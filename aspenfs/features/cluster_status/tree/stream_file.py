@@ -60,9 +60,7 @@ class _StreamFile(OpenFile):
             await self._stream.wait(self._position)
 
     async def read(self, offset: int, size: int) -> bytes:
-        data = bytes(self._lines[:size])
-        del self._lines[:size]
-        return data
+        return self._lines.take_bytes(min(size, len(self._lines)))
 
     async def release(self) -> None:
         self._stream.leave()

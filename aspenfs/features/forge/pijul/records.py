@@ -29,14 +29,14 @@ _GROUP_ORDER: Final = 2**252 + 27742317777372353535851937790883648493  # of Ed25
 def spell(raw: bytes) -> str:
     """Returns a name or a state as Pijul prints it."""
     # Pijul appends a byte for the algorithm, which is 1 for both names and states.
-    return base64.b32encode(raw + b"\1").decode().rstrip("=")
+    return base64.b32encode(raw + b"\1", padded=False).decode()
 
 
 def read_name(text: object) -> bytes | None:
     """Returns the name that `text` spells, or None."""
     if not isinstance(text, str) or not _SPELLED.fullmatch(text):
         return None
-    raw = base64.b32decode(text + "===")
+    raw = base64.b32decode(text, padded=False)
     return raw[:-1] if raw[-1] == 1 else None
 
 

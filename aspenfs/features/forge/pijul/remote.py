@@ -55,7 +55,7 @@ def _number(text: str) -> int:
 
 
 def _id(channel: Channel) -> bytes:
-    return b32encode(channel.id).rstrip(b"=")
+    return b32encode(channel.id, padded=False)
 
 
 def _state(channel: Channel, position: str) -> bytes:

@@ -50,7 +50,7 @@ class SessionCookies:
         salt = _MARK + self._entropy.random_bytes(SALT_BYTES - len(_MARK))
         head = _HEAD.pack(term, salt, self._clock.time_ns() // 10**9 + SESSION_S)
         sealed = (await self._cipher(term, salt)).encrypt(_NONCE, token.encode(), head)
-        return base64.urlsafe_b64encode(head + sealed).decode().rstrip("=")
+        return base64.urlsafe_b64encode(head + sealed, padded=False).decode()
 
     async def open(self, cookie: str) -> str | None:
         """Returns the token in a cookie, or None if the cookie has expired or was not made with the current
@@ -59,7 +59,7 @@ class SessionCookies:
         Raises Sealed if this node is sealed.
         """
         try:
-            data = base64.urlsafe_b64decode(cookie + "==")
+            data = base64.urlsafe_b64decode(cookie)
             term, salt, end_s = _HEAD.unpack_from(data)
             await self._keys.refresh()
             if term != self._keys.term or not salt.startswith(_MARK):
@@ -71,7 +71,7 @@ class SessionCookies:
 
     def is_recent(self, cookie: str) -> bool:
         """Whether a cookie that `open` has accepted was made in the last RECENT_S."""
-        _, _, end_s = _HEAD.unpack_from(base64.urlsafe_b64decode(cookie + "=="))
+        _, _, end_s = _HEAD.unpack_from(base64.urlsafe_b64decode(cookie))
         return bool(self._clock.time_ns() < (end_s - SESSION_S + RECENT_S) * 10**9)
 
     async def _cipher(self, term: int, salt: bytes) -> AESGCM:

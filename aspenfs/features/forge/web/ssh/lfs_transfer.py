@@ -210,9 +210,7 @@ class _Transfer:
     async def _read_data(self, size: int) -> bytes:
         while len(self._buffer) < size and self._mark != pkt_line.FLUSH:
             self._buffer += await self._packet()
-        data = bytes(self._buffer[:size])
-        del self._buffer[:size]
-        return data
+        return self._buffer.take_bytes(min(size, len(self._buffer)))
 
 
 def _pointer(oid: str, size: str) -> Pointer:

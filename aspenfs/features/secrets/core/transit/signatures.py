@@ -246,7 +246,7 @@ def _split(item: JSON, name: str) -> tuple[int, str]:
 
 def show_signature(signature: bytes, how: SigningOptions) -> str:
     if how.jws:
-        return base64.urlsafe_b64encode(signature).decode().rstrip("=")
+        return base64.urlsafe_b64encode(signature, padded=False).decode()
     return base64.b64encode(signature).decode()
 
 
