@@ -2,17 +2,20 @@
 
 Answers must be equal, apart from revision numbers and the differences that docs/reference/etcd.md lists. It
 needs FUSE, and `etcd` and `etcdctl` on the PATH; the parts `node`, `go` and `patroni` need npm, micromamba
-and PostgreSQL, and `hosts` needs network namespaces.
+and PostgreSQL, and `hosts` needs network namespaces. The parts `java` and `restarts` use jetcd, and are left
+out without Java 25 and Maven.
 """
 
 import argparse
 import random
 from collections.abc import Iterator
 
-from tools.stress_runs.etcd_comparison import clients, hosts, intended, patroni, servers
+from tools.stress_runs.etcd_comparison import clients, hosts, intended, patroni, restarts, servers
 from tools.stress_runs.etcd_comparison.comparison import ROUND_REQUESTS, Comparison
 
-PARTS = ("requests", *clients.NAMES, "hosts", "patroni")
+ALONE = {"hosts": hosts, "patroni": patroni, "restarts": restarts}  # the parts without a real etcd
+PARTS = ("requests", *clients.NAMES, *ALONE)
+JAVA_PARTS = ("java", "restarts")
 QUICK = "--rounds 3 --parts requests etcdctl"
 
 
@@ -26,6 +29,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
+    if not clients.has_java() and any(part in JAVA_PARTS for part in arguments.parts):
+        print("jetcd is left out, because java or mvn is not on the PATH")
+        arguments.parts = [part for part in arguments.parts if part not in JAVA_PARTS]
     count = 0
     for finding in _findings(arguments):
         print(f"FINDING {finding}")
@@ -35,7 +41,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _findings(arguments: argparse.Namespace) -> Iterator[str]:
-    if parts := [part for part in arguments.parts if part not in ("hosts", "patroni")]:
+    if parts := [part for part in arguments.parts if part not in ALONE]:
         etcd = servers.etcd()
         other, mount = (servers.etcd(), None) if arguments.two_etcds else servers.aspenfs()
         if mount is None:
@@ -51,7 +57,7 @@ def _findings(arguments: argparse.Namespace) -> Iterator[str]:
                 yield from intended.outdated(comparison.counts)
         if mount and "Traceback" in (log := mount.new_log()):
             yield f"the daemon logged a traceback:\n{log[-5000:]}"
-    for name, part in {"hosts": hosts, "patroni": patroni}.items():
+    for name, part in ALONE.items():
         if name in arguments.parts and not arguments.two_etcds:
             yield from part.findings()
 

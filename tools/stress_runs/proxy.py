@@ -3,8 +3,10 @@
 The configuration comes from docs/proxy.md, and only its paths and addresses differ. An invited person
 installs `aspen` by the printed line. In each state she clones, and pushes a large commit with an LFS object,
 and callers from many addresses sign in and publish. No request may fail, and none may take effect twice.
+Meanwhile etcdctl and the gateway's clients use etcd's API through the manual's Traefik.
 
-It needs root, FUSE, `nginx-light` and `git-lfs`. All servers listen on loopback.
+It needs root, FUSE, `nginx-light`, `git-lfs`, `etcd-client`, and micromamba for Traefik. All servers listen
+on loopback.
 """
 
 import argparse
@@ -16,6 +18,7 @@ import ssl
 import subprocess
 import sys
 import time
+from base64 import b64decode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -25,15 +28,19 @@ from tests.support.mount.clusters import Node
 from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 from tests.support.web.self_signed import make
+from tools.harness.conda import installed
 from tools.harness.dispatch import CLEANUP
 from tools.harness.fixtures import new_cluster, scratch
+from tools.stress_runs.etcd_comparison.servers import etcdctl
 from tools.stress_runs.rotation import blocks, stop
 
 QUICK = "--megabytes 2 --poll 2"
 WAIT_S = 120.0
 LEFT_OUT_S = 6  # after which nginx tries a failed member again
+TRAEFIK_VERSION = "3.7"
 PASSWORD = "a long password"
 CALLERS = [f"127.0.1.{number}" for number in range(1, 10)]  # enough for nginx to choose each member
+LIVE = "/etc/letsencrypt/live/aspen.example.org"
 NGINX = """
 pid nginx.pid;
 events {{}}
@@ -65,8 +72,15 @@ cmp one/large.bin two/large.bin
 """
 
 
+def _adapted(manual: str, replacements: dict[str, str]) -> str:
+    for original, own in replacements.items():
+        assert original in manual, f"the manual no longer has {original}"
+        manual = manual.replace(original, own)
+    return manual
+
+
 class Team:
-    """Three members, nginx in front of them, and Kim's laptop."""
+    """Three members, nginx and Traefik in front of them, and Kim's laptop."""
 
     def __init__(self) -> None:
         self.home = scratch()
@@ -75,6 +89,8 @@ class Team:
         self.url = f"https://localhost:{self.port}"
         self.cluster = new_cluster(3)
         self.ports = {node.number: free_port() for node in self.cluster}
+        self.etcd_port = free_port()
+        self.etcd_ports = {node.number: free_port() for node in self.cluster}
         self.token = ""
         self.published = 0
         make(self.home / "public", "localhost")
@@ -85,6 +101,7 @@ class Team:
         tls = f"http_cert={self.home}/member.crt,http_key={self.home}/member.key"
         for node in self.cluster:
             node.options = f"http=127.0.0.1:{self.ports[node.number]},{tls},trusted_proxy=127.0.0.1"
+            node.options += f",etcd=127.0.0.1:{self.etcd_ports[node.number]},{tls.replace('http_', 'etcd_')}"
         self.cluster.start()
         self.cluster[1].aspen("secrets", "init", "--output", f"{self.home}/shares")
         self.unseal(self.cluster[1])
@@ -94,21 +111,52 @@ class Team:
 
     def start_nginx(self) -> None:
         [manual] = blocks("docs/proxy.md", "Set up nginx")
-        live = "/etc/letsencrypt/live/aspen.example.org"
         replacements = {
             "listen 443": f"listen 127.0.0.1:{self.port}",
-            f"{live}/fullchain.pem": f"{self.home}/public.crt",
-            f"{live}/privkey.pem": f"{self.home}/public.key",
+            f"{LIVE}/fullchain.pem": f"{self.home}/public.crt",
+            f"{LIVE}/privkey.pem": f"{self.home}/public.key",
             "/etc/nginx/aspen-ca.pem": f"{self.home}/member.crt",
             **{f"10.77.0.{number}:8200": f"127.0.0.1:{port}" for number, port in self.ports.items()},
         }
-        for original, own in replacements.items():
-            assert original in manual, f"the manual no longer has {original}"
-            manual = manual.replace(original, own)
-        (self.home / "nginx.conf").write_text(NGINX.format(manual=manual))
+        (self.home / "nginx.conf").write_text(NGINX.format(manual=_adapted(manual, replacements)))
         command = ["/usr/sbin/nginx", "-e", "nginx.log", "-p", self.home, "-c", "nginx.conf"]
         CLEANUP.callback(stop, subprocess.Popen([*command, "-g", "daemon off;"], start_new_session=True))
         assert wait_for((self.home / "nginx.pid").exists), self.log()
+
+    def start_traefik(self) -> None:
+        settings, routes, _ = blocks("docs/proxy.md", "Serve etcd's API through Traefik")
+        replacements = {":2379": f"127.0.0.1:{self.etcd_port}", "/etc/traefik": str(self.home)}
+        offline = "global: {checkNewVersion: false, sendAnonymousUsage: false}\n"
+        (self.home / "traefik.yml").write_text(_adapted(settings, replacements) + offline)
+        replacements = {
+            f"{LIVE}/fullchain.pem": f"{self.home}/public.crt",
+            f"{LIVE}/privkey.pem": f"{self.home}/public.key",
+            "/etc/traefik/aspen-etcd-ca.pem": f"{self.home}/member.crt",
+            **{f"10.77.0.{number}:2379": f"127.0.0.1:{port}" for number, port in self.etcd_ports.items()},
+        }
+        (self.home / "etcd.yml").write_text(_adapted(routes, replacements))
+        command = [installed("traefik", TRAEFIK_VERSION), f"--configFile={self.home}/traefik.yml"]
+        with (self.home / "traefik.log").open("wb") as log:
+            traefik = subprocess.Popen(command, env={}, stdout=log, stderr=log, start_new_session=True)
+        CLEANUP.callback(stop, traefik)
+        policy = b'path "keys/*" { capabilities = ["create", "update", "read"] }'
+        self.cluster[1].aspen("secrets", "policy", "put", "app", "-", stdin=policy)
+        login = "auth/userpass/users/app", "password=-", "token_policies=app"
+        self.cluster[1].aspen("secrets", "write", *login, stdin=PASSWORD.encode())
+
+    def use_etcd(self, state: str) -> None:
+        """Puts a key by gRPC and reads it with curl, often enough for Traefik to choose each member."""
+        url = f"https://localhost:{self.etcd_port}"
+        options = f"--endpoints={url}", f"--cacert={self.home}/public.crt", f"--user=app:{PASSWORD}"
+        curl = f"curl -sS --fail-with-body --cacert public.crt {url}/v3"
+        for _ in self.cluster:
+            done = etcdctl(*options, "put", "key", state)
+            assert done.stdout == b"OK\n", f"{done.stderr}\n{(self.home / 'traefik.log').read_text()[-2000:]}"
+        login = json.dumps({"name": "app", "password": PASSWORD})
+        token = json.loads(self.laptop(f"{curl}/auth/authenticate -d @-", login))["token"]
+        for _ in self.cluster:
+            found = self.laptop(f"{curl}/kv/range -H 'Authorization: {token}' -d @-", '{"key": "a2V5"}')
+            assert b64decode(json.loads(found)["kvs"][0]["value"]) == state.encode(), found
 
     def log(self) -> str:
         return (self.home / "nginx.log").read_text()[-2000:]
@@ -201,7 +249,9 @@ class Team:
         while self.published > 0 and (count := self.receive(5000)):
             self.published -= count
         assert self.published == 0, f"{self.published} messages are missing, or repeated if negative"
-        print(f"{state}: clones, a push, LFS, sign-ins and messages in {time.monotonic() - started_s:.0f} s")
+        time.sleep(max(0, started_s + LEFT_OUT_S - time.monotonic()))  # Traefik must have probed by now
+        self.use_etcd(state)
+        print(f"{state}: git, LFS, sign-ins, messages and keys in {time.monotonic() - started_s:.0f} s")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -210,12 +260,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    if not all(map(shutil.which, ("/usr/sbin/nginx", "git-lfs"))):
-        arguments.parser.error("a program is missing: apt-get install nginx-light git-lfs")
+    if not all(map(shutil.which, ("/usr/sbin/nginx", "git-lfs", "etcdctl"))):
+        arguments.parser.error("a program is missing: apt-get install nginx-light git-lfs etcd-client")
     team = Team()
     team.start_members()
     team.start_nginx()
     team.invite()
+    team.start_traefik()
     team.check_waiting(arguments.poll)
     for node in team.cluster:
         node.kill()

@@ -16,7 +16,17 @@ PYTHON_PACKAGES = ("aetcd==1.0.0", "patroni[etcd3]==4.1.5", "psycopg[binary]>=3.
 NODE_PACKAGE = "etcd3@1.1.2"
 GO_VERSION = "1.26"
 GO_MODULE = "go.etcd.io/etcd/client/v3@v3.7.5"
-NAMES = ("etcdctl", "python", "node", "go")
+JAVA_PROJECT = """<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>aspenfs</groupId><artifactId>client</artifactId><version>0</version>
+  <dependencies>
+    <dependency>
+      <groupId>io.etcd</groupId><artifactId>jetcd-core</artifactId><version>0.8.7</version>
+    </dependency>
+  </dependencies>
+</project>
+"""
+NAMES = ("etcdctl", "python", "node", "go", "java")
 
 
 def python_environment() -> Path:
@@ -38,7 +48,33 @@ def _go_program() -> Path:
     return module / "client"
 
 
+def has_java() -> bool:
+    return all(map(shutil.which, ("java", "mvn")))
+
+
+def java_command(source: str) -> list[str | Path]:
+    """Returns the command that runs a source file of this folder. Maven fetches jetcd once."""
+    project = CACHE / "java/pom.xml"
+    class_path = CACHE / "java/class-path"
+    if not (class_path.exists() and project.read_text() == JAVA_PROJECT):
+        project.parent.mkdir(parents=True, exist_ok=True)
+        class_path.unlink(missing_ok=True)
+        project.write_text(JAVA_PROJECT)
+        goal = "dependency:build-classpath", f"-Dmdep.outputFile={class_path}"
+        subprocess.run(["mvn", "--batch-mode", "--quiet", "--file", project, *goal], check=True)
+    # The libraries' warnings would be part of the output.
+    quiet = (
+        "--sun-misc-unsafe-memory-access=allow",
+        "--enable-native-access=ALL-UNNAMED",
+        "-Dslf4j.internal.verbosity=ERROR",
+        "-Djava.util.logging.config.file=/dev/null",
+    )
+    return ["java", *quiet, "-cp", class_path.read_text(), HERE / source]
+
+
 def _command(name: str) -> list[str | Path]:
+    if name == "java":
+        return java_command("with_jetcd.java")
     if name == "etcdctl":
         return ["bash", HERE / "with_etcdctl.sh"]
     if name == "go":
