@@ -47,6 +47,7 @@ class UnsavedFile:
     is_copy: bool = False
     is_inheritable: bool = False  # it is a copy of bytes that the daemon's successor would get too
     is_obsolete: bool = False  # it is a copy that must be removed
+    is_removed: bool = False  # its owner has removed it from the disk, so later bytes begin a new one
 
     def take_pending(self) -> list[bytes]:
         parts = self.pending
@@ -85,9 +86,8 @@ class UnsavedWrites:
         self._nameless: set[Handle] = set()  # their files have none, so each write is kept, until the release
         # This host has itself removed these open inodes, as programs do with temporary files.
         self._removed_here: set[int] = set()
-        self._changed: dict[
-            UnsavedFile, None
-        ] = {}  # these differ from the disk, in the order of their changes
+        # Holds the files that differ from the disk, in the order of their changes, until `take_changes`.
+        self._changed: dict[UnsavedFile, None] = {}
         self._pending_bytes = 0
         inodes.keep_unsaved = self.keep
 
@@ -139,7 +139,7 @@ class UnsavedWrites:
         """Returns the file for the next bytes of a handle, which take the place of its copies."""
         key = handle.inode, handle.uid
         file = self._kept.get(key)
-        if file is None or (file.handle is not handle and file.next_offset != offset):
+        if file is None or file.is_removed or (file.handle is not handle and file.next_offset != offset):
             file = self._kept.keep(key, UnsavedFile(handle, offset, offset))
         if file.handle is not handle:
             file.handle = handle
@@ -212,7 +212,7 @@ class UnsavedWrites:
 
         One without a waiting WRITE counts too, since the kernel may have held that behind another request.
         """
-        for handle in self._inodes.handles.values():
+        for handle in self._inodes.handles.values() if self.keeps_writes else ():
             # The inode of a secret stands for a path, and a topic's file fails without its name.
             can_lose_name = handle.tree.checks_paths or handle.tree.has_keys
             is_followed = handle in self._unchecked or handle in self._nameless
@@ -277,11 +277,9 @@ class UnsavedWrites:
         writes = [(write, handle.tree.has_values) for write in accepted]
         for write in self.running.values():
             writer = _handle_of(write)
-            if (
-                writer
-                and writer.inode == handle.inode
-                and not any(it.check is write.check for it in accepted)
-            ):
+            if writer is None or writer.inode != handle.inode:
+                continue
+            if not any(other.check is write.check for other in accepted):
                 writes.append((write, not writer.target.appends))
         writes_by_key = dict[_CopyKey, list[UnsavedWrite]]()
         for write, is_inheritable in writes:

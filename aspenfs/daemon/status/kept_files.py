@@ -43,13 +43,14 @@ class KeptFiles:
         self._kept_as = WeakKeyDictionary[UnsavedFile, KeptFile]()
         # Maps the stem of each copy that a successor must remove to its handle, until the copy ends.
         self._inheritable: dict[bytes, int] = filesystem.inodes.table("unsaved.copies")
-        self._inherited_stems = set(self._inheritable)
+        self._inherited_stems = set[bytes]()  # those of the previous daemon, once the mount is taken over
         self._copy_stems = set(self._inheritable)  # the warning leaves these out
         self._unmade: list[KeptFile] = []  # the disk has had no room even for their names
         self._files = self._folder.scan()
         filesystem.unsaved.on_change = self._wake
 
     def _take_over(self) -> None:
+        self._inherited_stems = set(self._inheritable)
         for stem in self._inherited_stems:
             if (handle := self._filesystem.handles.get(self._inheritable[stem])) is None:
                 continue
@@ -64,15 +65,18 @@ class KeptFiles:
         """Keeps the folder up to date until the daemon ends. Call it once the mount answers."""
         self._take_over()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._remove_inherited_copies)
+            nursery.start_soon(self._remove_inherited_later)
             while True:
                 with trio.move_on_after(_SCAN_S if self._files else float("inf")):
                     await self._changed.wait()
                 await self.write()
 
-    async def _remove_inherited_copies(self) -> None:
-        """Removes the previous daemon's copies of the drafts and WRITEs that this one has taken over."""
+    async def _remove_inherited_later(self) -> None:
         await trio.sleep(_INHERITED_S)
+        await self.remove_inherited_copies()
+
+    async def remove_inherited_copies(self) -> None:
+        """Removes the previous daemon's copies of the drafts and WRITEs that this one has taken over."""
         stems = self._inherited_stems & self._copy_stems
         if stems:
             async with self._turn:
@@ -126,6 +130,9 @@ class KeptFiles:
         touched = dict.fromkeys([*self._unmade, *(file for file, _ in changes)])
         self._unmade = [file for file in touched if not (file.name or file in removed)]
         self._files = [*on_disk, *self._unmade]
+        stems = {file.stem for file in self._files}
+        for unsaved, file in self._kept_as.items():
+            unsaved.is_removed = file.stem not in stems
 
     def _apply_and_scan(self, changes: Sequence[_Change]) -> list[KeptFile]:
         """Runs in a thread. All bytes are written before any is synced, since a crash of the daemon spares

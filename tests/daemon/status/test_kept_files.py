@@ -93,6 +93,17 @@ async def test_a_refused_buffer_is_incomplete_since_its_program_may_have_had_mor
 
 
 @in_trio
+async def test_a_loss_after_the_removal_of_a_kept_file_gets_a_new_one(tmp_path):
+    host = Host(tmp_path)
+    await host.refuse(host.open(), None, bytes(4096))
+    await host.files()
+    shutil.rmtree(host.folder)
+    await host.files()
+    await host.refuse(host.open(), None, b"line")
+    assert await host.files() == [("files%2Flog.append", b"line")]
+
+
+@in_trio
 async def test_an_ordinary_refusal_keeps_nothing(tmp_path):
     host = Host(tmp_path)
     await host.refuse(host.open(), None, b"x", errors.QuotaExceeded("full"))

@@ -121,7 +121,7 @@ def test_only_the_lines_of_a_log_that_was_rotated_away_in_the_outage_are_kept(me
 
 
 def test_a_crash_keeps_the_bytes_of_appends_and_raises_no_warning_for_a_key_that_is_stored(member, host):
-    jobs = Jobs(host, {"files/crashed.log": "shell", "kv/crashed": "shell", "kv/crashed.log": "shell"})
+    jobs = Jobs(host, dict.fromkeys(["files/crashed.log", "kv/crashed", "kv/crashed.log"], "one_write"))
     assert wait_for(lambda: member.sh("cat files/crashed.log") == "0\n")
     host.aspen("sync")
     cut_off(host)

@@ -42,7 +42,7 @@ def host(member, request):
 
 def test_the_status_and_a_refused_restart_name_the_waiting_files_and_so_does_the_next_start(member, host):
     paths = ["files/cut", "kv/cut", "secrets/secret/cut", "secrets/secret/examined"]
-    jobs = Jobs(host, dict.fromkeys(paths, "shell") | {paths[-1]: "late_node"})
+    jobs = Jobs(host, dict.fromkeys(paths, "one_write") | {paths[-1]: "late_node"})
     member.pause()
     jobs.go_on()
     assert wait_for(lambda: cause_of(host, "writes_waiting").endswith(", ".join(paths)))
@@ -58,8 +58,9 @@ def test_the_status_and_a_refused_restart_name_the_waiting_files_and_so_does_the
     host.start()
     assert cause_of(host, "writes_lost").endswith(", ".join(paths))
     kept = kept_on(host)
-    assert kept.pop("kv/cut.from-0") == OUTPUT
-    assert kept.pop("files/cut.from-2") == OUTPUT.removeprefix("0\n")
+    for path in paths[:2]:  # a kept file begins with the first line, unless that was committed in time
+        text = kept.pop(f"{path}.from-0", "0\n") + kept.pop(f"{path}.from-2", "")
+        assert text == OUTPUT
     assert kept == {f"{path}.incomplete": "" for path in paths[2:]}
 
 
@@ -90,7 +91,7 @@ def test_jobs_keep_their_output_through_an_outage_while_other_calls_time_out(mem
     member.pause()
     jobs.go_on()
     many.prepare("for f in files: threading.Thread(target=lambda f=f: (put(f), close(f))).start()")
-    assert wait_for(lambda: "288 more" in cause_of(host, "writes_waiting"))
+    assert wait_for(lambda: "289 more" in cause_of(host, "writes_waiting"))
     host.sh("df .")
     assert reader("open('many0', O_RDONLY)") == "ETIMEDOUT"
     assert not jobs.ended()

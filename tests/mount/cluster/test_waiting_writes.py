@@ -41,7 +41,7 @@ def test_jobs_keep_their_output_through_a_cut_and_a_revocation_while_all_else_an
     many.prepare("for f in files: threading.Thread(target=lambda f=f: (put(f), close(f))).start()")
     other = cluster.wait_leader(but=node)
     other.sh(f"touch {' '.join(programs)}")  # it takes the delegations by force
-    assert wait_for(lambda: cause_of(node, "writes_waiting").endswith("and 289 more"))
+    assert wait_for(lambda: cause_of(node, "writes_waiting").endswith("and 290 more"))
     node.sh("df .; cat cluster/health || true")
     script = f"cd {node.mountpoint}; [ -e files/input ] || {{ echo; read; echo new > files/input; }}"
     starter = subprocess.Popen(["bash", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE)

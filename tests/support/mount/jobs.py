@@ -25,6 +25,9 @@ PROGRAMS: Final = {
     "late_node": 'node -e \'require("fs").writeSync(3, "\\n"); process.stdin.once("data", () => '
     "{ for (let n = 0; n < 100; n++) console.log(n); process.stdin.destroy() })'",
     "shell": "{ echo 0; echo >&3; read; seq 99; }",
+    # It makes no other call on its output, in which it could wait before the write.
+    "one_write": 'python3 -c \'import os; os.write(1, b"0\\n"); os.write(3, b"\\n"); input(); '
+    'os.write(1, b"".join(b"%d\\n" % n for n in range(1, 100)))\'',
     # Only its first lines can wait in an outage, since it is slow to print the others.
     "slow_shell": "{ echo 0; echo >&3; read; for n in $(seq 99); do echo $n; sleep 0.03; done; }",
 }
