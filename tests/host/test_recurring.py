@@ -33,6 +33,7 @@ EXEMPT = {
         cluster/peers/certificate_manager:_watch_row daemon/process:_ping_watchdog
         chunks/replication/replicator:_sync_streams backup/continuous/process:_listen
         daemon/boot:_extend_timeout features/client_mounts/service/link:_follow_saved_token
+        daemon/status/kept_files:run daemon/status/waiting_writes:_follow_copies
     """,
     "it fails without a link, a quorum or disk space, which are conditions": """
         cluster/consensus/clock_watch:run cluster/consensus/replication_lag:run cluster/members/reports:run
