@@ -1,7 +1,7 @@
 """Marks the keys that mv(1) copies elsewhere and removes, as in `mv kv/password secrets/secret/`.
 
 Without the mark, which `endings.py` reads, they would count as deleted, and their history would keep its
-readers. Both kv/ and secrets/keys/ set it. Keys with a lease are not copied to other keys at all.
+readers. Both kv/ and secrets/keys/ set it. Keys with a lease are not copied at all.
 """
 
 from collections import deque
@@ -37,12 +37,11 @@ class Departures:
         # Each has the prefix of the store's keys that may leave, and the revision at the refusal.
         self._expected = deque[tuple[bytes, int]](maxlen=_DEPARTURES_MAX)
 
-    def expect(self, path: bytes, *, to_keys: bool) -> None:
-        """Records that mv(1) is about to copy and remove a key, or the keys of a directory's prefix. With
-        `to_keys` the copies are keys too, and it raises as `refuse_leased`.
+    def expect(self, path: bytes) -> None:
+        """Records that mv(1) is about to copy and remove a key, or the keys of a directory's prefix. Raises
+        like `refuse_leased`.
         """
-        if to_keys:
-            refuse_leased(self._store, path)
+        refuse_leased(self._store, path)
         prefix = path.removesuffix(b"/") + b"/" if path else b""
         self._expected.appendleft((KEYS + prefix, self._store.revision))
 

@@ -67,14 +67,18 @@ def test_the_version_of_a_key_in_a_snapshot_is_read_by_name_and_not_listed(membe
     assert (os.listxattr(path), os.getxattr(path, "user.aspen.version")) == ([], b"1")
 
 
-def test_mv_does_not_copy_a_leased_key_to_another_exported_path_or_view(member, running):
+def test_mv_does_not_copy_a_leased_key_to_another_exported_path_or_tree(member, running):
     lease = member.aspen("kv", "lease", "grant", "1h").decode().strip()
     member.aspen("kv", "put", "one/service/address", "x", "--lease", lease)
     assert "not supported" in running[1].sh("! mv kv/one/service kv/two/ 2>&1")
     assert "not supported" in member.sh("! mv kv/one/service secrets/keys/two/ 2>&1")
     assert "not supported" in member.sh("! mv secrets/keys/one/service kv/two/ 2>&1")
+    for source in "kv", "secrets/keys":
+        for target in "files", "secrets/secret":
+            assert "not supported" in member.sh(f"! mv {source}/one/service {target}/ 2>&1")
+    assert "not supported" in running[1].sh("! mv kv/one/service secrets/secret/ 2>&1")
     member.aspen("kv", "lease", "revoke", lease)
-    assert member.sh("find kv -name address") == ""
+    assert member.sh("find kv files secrets/secret -name address") == ""
 
 
 def test_a_new_key_is_not_older_than_its_folder(host, tmp_path):

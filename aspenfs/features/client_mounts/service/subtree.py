@@ -18,7 +18,9 @@ _REST_S: Final = 0.1  # checks are this far apart, since each change in the moun
 
 
 async def follow_subtree(remote: RemoteExport, subtree: str) -> None:
-    """Mounts the directory that has the path now, whenever the mounted one is out of reach."""
+    """Mounts the directory that has the path now, whenever the mounted one is out of reach, unless its tree
+    refuses that (`Tree.check_new_root`).
+    """
     while True:
         moved = trio.Event()
         pause_s = math.inf

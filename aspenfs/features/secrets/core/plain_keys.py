@@ -142,8 +142,8 @@ class PlainKeys:
         change = merge(_key(path), set_attributes({MODE: mode}))
         return await self._change([change], [compare_mod_revision(_key(path), EQUAL, seen)])
 
-    def expect_departure(self, uid: int, path: bytes, *, to_keys: bool) -> None:
-        self._departures.setdefault(uid, Departures(self._store)).expect(path, to_keys=to_keys)
+    def expect_departure(self, uid: int, path: bytes) -> None:
+        self._departures.setdefault(uid, Departures(self._store)).expect(path)
 
     async def mark_departure(self, uid: int | None, path: str) -> None:
         """Marks a key as moved away, if its coming deletion seems to be the end of this user's mv(1)."""

@@ -453,10 +453,10 @@ class PlainKeysView(EngineView, WrittenView):
         if not authorizer.may(SecretsOperation.CREATE, self._policy_path(name)):
             authorizer.require(SecretsOperation.UPDATE, self._policy_path(name))
 
-    def expect_departure(self, uid: int, path: str, *, to_keys: bool) -> None:
+    def expect_departure(self, uid: int, path: str) -> None:
         key, prefix = target_of(path)
         if (leaving := key or prefix) is not None:
-            self.keys.expect_departure(uid, leaving, to_keys=to_keys)
+            self.keys.expect_departure(uid, leaving)
 
     async def remove(self, authorizer: Authorizer, path: str) -> None:
         async with self._writers.changing(self.mount, key_of(path)):
