@@ -137,6 +137,8 @@ def test_no_line_that_waits_for_the_mount_is_a_local_file_system(tmp_path):
         f"tmpfs {tmp_path}/link/linked tmpfs defaults": "/mnt/a-b/files/linked",
         "/mnt//a-b/files/disk.img /srv/image ext4 loop": "/srv/image",
         "overlay /srv/merged overlay ro,x-systemd.requires-mounts-for=/srv/www": "/srv/merged",
+        'tmpfs /srv/quoted tmpfs x-systemd.requires-mounts-for="/srv/www"': "/srv/quoted",
+        "/dev/vdb /srv/www/grown ext4 x-systemd.growfs": "/srv/www/grown",
         "tmpfs /srv/by_unit tmpfs x-systemd.after=srv-www.mount": "/srv/by_unit",
         "tmpfs /srv/by_service tmpfs x-systemd.requires=aspenfs@mnt-other.service": "/srv/by_service",
         "tmpfs /srv/www/lazy tmpfs x-systemd.automount": "/srv/www/lazy",
@@ -153,6 +155,8 @@ def test_no_line_that_waits_for_the_mount_is_a_local_file_system(tmp_path):
     assert {unit.name for unit in units} == set(map(systemd.mount_unit, dependents.values()))
     assert not any("local-fs.target" in unit.read_text() for unit in units)
     assert "ext4 defaults,_netdev 0 2" in (late / "aspenfs-dependents.fstab").read_text()  # for fsck
+    growing = early / "local-fs.target.d/50-order-systemd-growfs@srv-www-grown.service.conf"
+    assert str(growing.readlink()) == os.devnull
     for below in ("srv-www-.automount", "srv-images-.mount", "mnt-a\\x2db-.mount"):
         assert "DefaultDependencies=no" in (late / f"{below}.d/aspenfs-inside.conf").read_text()
 
