@@ -146,6 +146,7 @@ def test_what_a_host_lacks_is_refused_with_its_cause(tmp_path: Path) -> None:
         (host_file.load, f"{tmp_path}/loop", "too many levels"),
         (program.account_for, "/bin/true", "no-such-user", "has no user"),
         (program.account_for, f"{tmp_path}/absent", user, "missing or not executable"),
+        (program.account_for, f"{tmp_path}/{'x' * 256}", user, "name too long"),
         (webhook.tls_context, f"{tmp_path}/absent", "ca_file"),
         (webhook.signing_key, "whsec_?", "base64"),
         (
