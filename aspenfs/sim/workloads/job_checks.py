@@ -40,7 +40,7 @@ class _ProcessTable:
         return False
 
     def has_ended(self, pid: int) -> bool:
-        return pid not in self.running
+        return pid >= _FIRST_NUMBER and pid not in self.running  # the programs of `locks.py` never end
 
 
 class _Inodes:
