@@ -231,6 +231,11 @@ class UnsavedWrites:
                 self._unchecked[handle].append(write)
             await self.check_name(handle)
 
+    async def note_synced(self, handle: Handle) -> None:
+        """Follows a sync or close that has succeeded, before its reply."""
+        if self._unchecked.get(handle):  # without writes to keep, a close must not wait through the outage
+            await self.check_name(handle)
+
     def _keep_once(self, handle: Handle, write: UnsavedWrite) -> None:
         file = self._kept_file(handle, write.offset)
         if file.last_check is not write.check:  # else it was still running when `check_name` kept it

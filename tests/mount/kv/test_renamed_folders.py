@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import threading
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -178,6 +179,8 @@ def test_a_client_that_has_missed_the_rename_gives_estale(running, hosts, top, h
         appender = os.open(live / "cert", os.O_WRONLY | os.O_APPEND)
         hosts["its member"].kill()  # the client knows no other address
         swap(deployer.mountpoint / top, how)
+        time.sleep(2)  # the client notices the outage
+        os.close(os.dup(appender))  # it has nothing to store, so it does not wait
         hosts["its member"].start()
         open_secrets(running[0])
         assert wait_for(lambda: (live / "key").read_text() == "2", DEADLINE_S)
