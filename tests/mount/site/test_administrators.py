@@ -43,7 +43,7 @@ def test_only_its_admins_change_a_repository_and_an_older_policy_names_the_remed
 
 def test_an_older_policy_with_the_administrators_name_gives_no_role(team):
     team.mount.aspen("forge", "create", "private", "--reader", "somebody")
-    holder = team.person({}, "holder")
+    holder = added(team, "holder")
     team.write("identity/entity/name/holder", policies=["aspen-admins"])
     team.write("sys/policy/aspen-admins", policy='path "*" { capabilities = ["read"] }')
     holder.get("/forge/private", 404)
