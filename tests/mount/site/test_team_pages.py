@@ -131,6 +131,7 @@ def test_copy_puts_a_link_and_the_folded_installing_line_into_the_clipboard(team
         assert "/invitation#" in copied("link")
         assert "python3" in copied("install")
         assert "python3" not in browser.text("main")
+        browser.sign_in(team.url, team.log_in("kim").token)  # the administrator's token is no login
         browser.open(f"{team.url}/account")
         assert "python3" in copied("install")
         margin = browser.evaluate("getComputedStyle(document.querySelector('#command p')).marginTop")
