@@ -57,8 +57,13 @@ class Team:
         token = self.write(f"auth/userpass/login/{name}", password=PASSWORD)["auth"]["client_token"]
         return Person(self.url, name, token)
 
+    def account(self, name):
+        """Adds a user who has the rights of their identity and groups, and signs them in."""
+        self.mount.aspen("account", "add", name)
+        return self.log_in(name)
+
     def person(self, rights, name=""):
-        """`rights` has the capabilities by path, separated by spaces."""
+        """The token has only `rights`, which has the capabilities by path, separated by spaces."""
         name = name or f"person{next(self._numbers)}"
         rules = {path: {"capabilities": some.split()} for path, some in rights.items()}
         self.write(f"sys/policy/of-{name}", policy=json.dumps({"path": rules}))

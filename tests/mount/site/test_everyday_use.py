@@ -124,10 +124,9 @@ def test_a_group_has_a_page_on_which_members_are_added_and_removed(team, aspen):
     team.write("identity/group", name=group)
     team.write("secret/data/ops/db", data={"value": "v"})
     team.admin.post("/secrets/secret/ops/?tab=access", {"action": "allow", "name": f"@{group}"})
-    aspen("account add gus --password-file -", stdin=PASSWORD)
+    gus = team.account("gus")
     team.write("sys/policy/of-gus", policy='path "identity/group/id/*" { capabilities = ["read", "list"] }')
     team.write("identity/entity/name/gus", policies=["of-gus"])
-    gus = team.log_in("gus")
     page = team.admin.get(team.admin.get("/groups").link(f"@{group}"))
     assert page.texts("#shares/ul/li") == ["secret/ops/ for reading"]
     assert "unknown user: enter a name" in team.admin.submit(page, "add", 400, member=MARKUP).text()
@@ -145,8 +144,7 @@ def test_a_group_has_a_page_on_which_members_are_added_and_removed(team, aspen):
 def test_each_share_ends_by_its_button_and_only_visible_names_are_suggested(team, aspen):
     team.write("secret/data/pay/db", data={"value": "v"})
     team.write("identity/group", name="payers")
-    aspen("account add sam --password-file -", stdin=PASSWORD)
-    sam = team.log_in("sam")
+    sam = team.account("sam")
     team.write(f"identity/entity/id/{team.read('identity/entity/name/sam')['id']}", name=f"sam{MARKUP}")
     address = "/secrets/secret/pay/db?tab=access"
     for name, right in ((f"sam{MARKUP}", "read"), ("@payers", "write")):

@@ -103,7 +103,7 @@ def test_a_secret_is_made_changed_rolled_back_and_deleted_in_a_browser(team, bro
     assert f"aspen run --env secret/{name} --" in browser.text()
     assert ("Share it" in browser.text()) == ("Who can read" in browser.text()) == (folder == "wide")
     if folder == "wide":
-        guest = team.person({}, "guest")
+        guest = team.account("guest")
         enter(browser, "[name=name]", "guest")
         assert re.search(r"guest\s+shared with them", browser.text("#readers"))
         assert guest.api("GET", f"/v1/secret/data/{name}").ok
@@ -163,7 +163,7 @@ def test_back_shows_no_error_page_after_a_refused_and_a_conflicted_save(team, br
 
 def test_a_shared_folder_can_be_written_but_only_an_administrator_erases(team):
     team.write("secret/data/ops/db", data={"a": "b"})
-    chief, writer, contractor = (team.person({}, name) for name in ("chief", "writer", "contractor"))
+    chief, writer, contractor = map(team.account, ("chief", "writer", "contractor"))
     team.mount.aspen("account", "admin", "chief")
     team.write("sys/policy/no-ops", policy='path "secret/*" { capabilities = ["deny"] }')
     team.write("identity/entity/name/contractor", policies=["no-ops"])
@@ -190,7 +190,7 @@ def test_an_erasure_names_a_live_copy_and_a_deleted_one_is_for_root_alone(team):
     for name in ("db", "db.old", "db.bak", "db.bak"):
         team.write(f"secret/data/copied/{name}", data={"hidden-name": "b"})
     team.mount.aspen("secrets", "rm", "secret/copied/db.bak")
-    keeper = team.person({}, "keeper")
+    keeper = team.account("keeper")
     team.mount.aspen("account", "admin", "keeper")
     erased = keeper.submit(keeper.get("/secrets/secret/copied/db"), "erase").text()
     assert ("The copy secret/copied/db.old stays" in erased, "db.bak" in erased) == (True, False)
@@ -286,7 +286,8 @@ def test_a_value_needs_a_post_and_a_recent_sign_in_and_only_that_counts_as_a_rea
 
 def test_a_token_that_an_old_session_can_make_opens_no_secret(team):
     team.write("secret/data/beyond", data={"value": "hunter2"})
-    bob = team.person({"*": WRITES}, "bob")
+    bob = team.account("bob")
+    team.write("sys/policy/of-bob", policy=json.dumps({"path": {"*": {"capabilities": WRITES.split()}}}))
     team.write("identity/entity/name/bob", policies=["of-bob"])
     made = bob.post(
         "/account",
