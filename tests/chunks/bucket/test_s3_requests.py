@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from botocore.httpsession import URLLib3Session, get_cert_path
+from botocore.httpsession import get_cert_path
 
 from aspenfs import errors
 from aspenfs.chunks.bucket import logins, ownership
@@ -22,6 +22,7 @@ from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.chunks.bucket.s3_bucket import S3Bucket
 from aspenfs.chunks.bucket.s3_requests import S3Requests
 from aspenfs.chunks.bucket.session import locate
+from aspenfs.chunks.bucket.transport import _Session
 from aspenfs.host.identity import NodeIdentity
 from aspenfs.host.system import SystemEntropy
 from tests.support.object_store.proxy import (
@@ -452,11 +453,11 @@ def test_botocore_is_imported_only_when_used() -> None:
 
 def test_a_botocore_without_its_private_table_of_pools_still_works(proxy, monkeypatch, caplog):
     def renamed(*arguments):
-        session = URLLib3Session(*arguments)
+        session = _Session(*arguments)
         del session._pool_classes_by_scheme
         return session
 
-    monkeypatch.setattr("aspenfs.chunks.bucket.transport.URLLib3Session", renamed)
+    monkeypatch.setattr("aspenfs.chunks.bucket.transport._Session", renamed)
     with opened(proxy) as bucket:
         trio.run(bucket.put, "large", DATA * 40)
         assert trio.run(bucket.get, "large") == DATA * 40
