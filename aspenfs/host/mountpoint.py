@@ -53,8 +53,8 @@ def protect(path: str) -> list[str]:
     targets = {line.mountpoint for line in fstab.lines() if Path(line.spec).is_relative_to(path)}
     # Opening an automount point would wait for the very mount that is starting.
     automounts = [mount for mount in read_mounts() if mount.fs_type == "autofs"]
-    taken = {mount.mountpoint for mount in (*aspen_mounts(), *automounts)}
-    bare_targets = {*map(os.path.normpath, targets)} - taken
+    mounted_paths = {mount.mountpoint for mount in (*aspen_mounts(), *automounts)}
+    bare_targets = {*map(os.path.normpath, targets)} - mounted_paths
     refused = []
     for directory in (path, *sorted(bare_targets)):
         if first_names(directory):  # its files must stay movable

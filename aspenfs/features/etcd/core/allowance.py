@@ -23,18 +23,18 @@ class Http2Allowance:
     def take(self, data: bytes) -> int:
         """Returns how many bytes of `data` are within the allowance. If that is not all, it is spent."""
         start = len(self._header)
-        taken = self._header + data[: self._bytes_left]
+        allowed_bytes = self._header + data[: self._bytes_left]
         frame = self._next_frame
-        while frame + _FRAME_HEADER_BYTES <= len(taken):
-            if taken[frame + 3] == _HEADERS:
+        while frame + _FRAME_HEADER_BYTES <= len(allowed_bytes):
+            if allowed_bytes[frame + 3] == _HEADERS:
                 if not self._calls_left:
-                    taken = taken[: max(frame, start)]
+                    allowed_bytes = allowed_bytes[: max(frame, start)]
                     break
                 self._calls_left -= 1
-            frame += _FRAME_HEADER_BYTES + int.from_bytes(taken[frame : frame + 3])
-        self._header = taken[frame:]
-        self._next_frame = max(0, frame - len(taken))
-        size = len(taken) - start
+            frame += _FRAME_HEADER_BYTES + int.from_bytes(allowed_bytes[frame : frame + 3])
+        self._header = allowed_bytes[frame:]
+        self._next_frame = max(0, frame - len(allowed_bytes))
+        size = len(allowed_bytes) - start
         self._bytes_left -= size
         return size
 

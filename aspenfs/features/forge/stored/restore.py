@@ -166,7 +166,8 @@ class RepositoriesRestore:
 
     def _note_on_private(self, former_name: str, name: str) -> str:
         """Returns a note with the command that gives a restored repository the roles that it had."""
-        source, target = (f"forge/{one}/{policy_file.FILE_NAME}" for one in (former_name, name))
+        source = f"forge/{former_name}/{policy_file.FILE_NAME}"
+        target = f"forge/{name}/{policy_file.FILE_NAME}"
         command = ["aspen", "snapshot", "restore", self._job.snapshot.name, source, "--overwrite"]
         if target != source:
             command += ["--to", target]
