@@ -20,7 +20,7 @@ from tests.support.mount.calls import error, renameat2
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.sizes import cases
-from tests.support.waiting import DEADLINE_S, wait_for
+from tests.support.waiting import DEADLINE_S, pause, wait_for
 from tools.harness.fixtures import Loopback
 
 SMALL_LOG = True
@@ -179,7 +179,7 @@ def test_a_client_that_has_missed_the_rename_gives_estale(running, hosts, top, h
         appender = os.open(live / "cert", os.O_WRONLY | os.O_APPEND)
         hosts["its member"].kill()  # the client knows no other address
         swap(deployer.mountpoint / top, how)
-        time.sleep(2)  # the client notices the outage
+        pause(2)  # the client notices the outage
         os.close(os.dup(appender))  # it has nothing to store, so it does not wait
         hosts["its member"].start()
         open_secrets(running[0])
