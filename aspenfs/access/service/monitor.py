@@ -9,6 +9,7 @@ from aspenfs.access.service.account_names import NameMismatches
 from aspenfs.access.service.audit.trail import AuditTrail
 from aspenfs.access.service.end_dates import EndDates
 from aspenfs.access.service.keyholder import swap
+from aspenfs.access.service.link_records import LinkRecords
 from aspenfs.host import conditions
 from aspenfs.host.problem import ClusterProblem
 
@@ -35,15 +36,18 @@ class SecretsMonitor:
         trails: Sequence[AuditTrail] = (),
         names: NameMismatches | None = None,
         end_dates: EndDates | None = None,
+        links: LinkRecords | None = None,
     ) -> None:
         self._seal = seal
         self._trails = trails
         self._names = names
         self._end_dates = end_dates
+        self._links = links
 
     def warnings(self) -> list[ClusterProblem]:
         losses = [loss for trail in self._trails for loss in trail.losses()]
         losses += self._names.warnings if self._names else []
+        losses += self._links.warnings if self._links else []
         losses += self._end_dates.warnings if self._end_dates else []
         if self._seal.keys.swap_warning:
             advice = f"{swap.REMEDY}; if the swap is encrypted or in RAM, `aspen mute keys_swappable`"

@@ -14,8 +14,9 @@ from typing import NamedTuple
 from aspenfs.access.core.decision import Subject, decide
 from aspenfs.access.core.identity.login_roles import login_roles
 from aspenfs.access.core.identity.names import ENTITY, GROUP, UNIX
-from aspenfs.access.core.identity.people import Accounts, People
+from aspenfs.access.core.identity.people import People
 from aspenfs.access.core.identity.rows import IdentitySubject
+from aspenfs.access.core.identity.unix_ids import Accounts
 from aspenfs.access.core.logins.account_names import AccountName, HostAnswer
 from aspenfs.access.core.logins.grant_texts import GrantLine, capabilities, undelete_paths, value_paths
 from aspenfs.access.core.logins.users import ID_MAX, UnixUser, identity_by_rules
