@@ -202,7 +202,7 @@ HABITS: Final = {
         near("find, grep, kv find, kv grep", "grep -r TEXT FOLDER, in the mount", "kv ls PREFIX"),
         same("secrets cat, secrets show", "secrets get"),
         same("secrets log", "secrets history"),
-        near("share, secrets share", "secrets allow USER PATH"),
+        near("secrets share", "secrets allow USER PATH"),
         near("kv share, kv allow", "secrets allow USER keys/PREFIX/"),
         near("secrets unshare", "secrets disallow USER PATH"),
         same("forge mv", "forge rename"),

@@ -1,7 +1,8 @@
-"""The differences of a client mount whose export has `--trust login`.
+"""The differences of a client mount whose export is a share, or has `--trust login`.
 
-The person's groups exist only on the members, so this kernel would refuse what they allow. It therefore
-checks no permission, and the member checks all. The mount must then be closed to other local users.
+The person's groups exist only on the members, so this kernel would refuse what they allow. It would also
+refuse the calls by which a daemon without root raises inotify events for the files of other owners. It
+therefore checks no permission, and the member checks all. The mount must then be closed to other local users.
 """
 
 import os
@@ -17,12 +18,13 @@ def check_options(options: MountOptions) -> None:
     """Raises InvalidArgument for a mount option that needs the kernel's checks."""
     if options.allow_other:
         raise errors.InvalidArgument(
-            "an export with --trust login cannot be mounted with allow_other, since every local user would "
-            "act as this person: mount it with -o noallow_other"
+            "a share or an export with --trust login cannot be mounted with allow_other, since every local "
+            "user would act as this person: mount it with -o noallow_other"
         )
     if (options.uid, options.gid, options.umask) != (None, None, None):
         raise errors.InvalidArgument(
-            "uid=, gid= and umask= cannot change the rights in an export with --trust login: leave them out"
+            "uid=, gid= and umask= cannot change the rights in a share or an export with --trust login: "
+            "leave them out"
         )
 
 

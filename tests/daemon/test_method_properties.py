@@ -32,6 +32,7 @@ UNAUDITED = {
     "hook": "dead dry_run get history",
     "kv": "check_name delete_range history range retention rewind rollback txn undo watch",
     "locks": "timeout",
+    "share": "add end remove",  # they record themselves, since logins call them too
     "snapshot": "diff",
     "topic": (
         "ack download extend groups heartbeat jobs join leave nack next_jobs publish read receive report_gap "

@@ -103,7 +103,12 @@ def _own_api() -> Iterator[str]:
         ),
         (
             "`POST /api/v1/export/line`",
-            "the public `line` and the `trust` of the export `name`, for a token that may mount it",
+            "the public `line` and the `trust` of the export `name`, and a share's `subtree`, for a token "
+            "that may mount it",
+        ),
+        (
+            "`POST /api/v1/share/list`, `add`, `remove`, `end`",
+            "as `result`, the JSON of [`aspen share`](shares.md#who-may-share)",
         ),
         ("`GET /api/v1/events`", "the [event stream](events.md#the-event-stream)"),
         (

@@ -28,7 +28,7 @@ Try:
 
 \b
 PATH is a secret or another path of Vault's API, kv/KEY, forge/NAME, topics/NAME or exports/NAME.
-It may be an absolute path inside the mount.
+It may be an absolute path inside the mount. A shared folder is exports/NAME, with the name of its share.
 NAME is an entity, a local user, a @group, a client, a login such as userpass:ann, or a token's accessor.
 
 {EXIT_CODES_HELP}"""

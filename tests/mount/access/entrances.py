@@ -318,6 +318,7 @@ ENTRANCES = [
             "client_mounts/web/line",
             request("/api/v1/export/line", {"name": "e"}),
         ),
+        ("aspen share by HTTP", "token", "client_mounts/web/share_api", request("/api/v1/share/list", {})),
         ("a client that the person owns", "owner", "", owned_client),
         ("the page of people", "token", "site/web/people", page("/people")),
         (

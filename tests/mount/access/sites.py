@@ -31,6 +31,7 @@ AREAS = (
     "identity/*",
     "sys/metrics",
     "sys/access",
+    "sys/shares",
     "sys/audit-records",
 )
 

@@ -85,7 +85,7 @@ def test_an_invited_person_gets_from_the_line_to_a_clone_a_secret_and_a_review(m
 
     assert "another fingerprint" in kim.refuses(line[:-64] + "0" * 64)
     assert not (tmp_path / ".local").exists()
-    installing, working = re.findall(r"(?s)```console\n(.*?)```", PAGE)[:2]
+    installing, working = re.findall(r"(?s)```console\n(.*?)```", PAGE.partition("\n## Install it")[2])[:2]
     shown = installing.partition("\n")[2].replace("/home/kim", str(tmp_path))
     shown = shown.replace("https://10.77.0.1:8200", member.url)
     assert re.fullmatch(pattern(shown), kim.says(f"{line} 2>&1", PASSWORD))

@@ -369,7 +369,7 @@ def test_what_would_give_others_a_persons_rights_is_refused(team):
 
 def test_an_invited_person_gets_from_the_line_to_a_file_that_a_colleague_changes(team):
     node, member, laptop = team.node, team.member, team.laptop
-    section = read_page("docs/laptop.md").partition("## Mount a team's folder")[2].partition("\n## ")[0]
+    section = read_page("docs/laptop.md").partition("## Keep Unix permissions")[2].partition("\n## ")[0]
     section = section.replace("kim", "eva").replace("team", "crew")  # the other tests have those names
     at_home = "mkdir -p eva; cd eva; HOME=$PWD"
     team.add_unix_account("eva", 5004)

@@ -91,6 +91,11 @@ ACTS: Final = {
     "export.create replace": "create or replace the export {name}",
     "export.create": "create the export {name}",
     "export.delete": "delete the export {name}",
+    "share.add write": "share {path} with {who} for writing",
+    "share.add": "share {path} with {who}",
+    "share.remove write": "take the right to write {path} from {who}",
+    "share.remove": "take the share of {path} from {who}",
+    "share.end": "end the share of {path}",
     "client.add": "add the client {client} to the export {name}",
     "client.rotate": "rotate the credentials of the client {client}",
     "client.revoke": "revoke the client {name}",
@@ -180,6 +185,7 @@ _POLICY: Final = "sys/(policy|policies/acl)/(?P<name>.+)"
 # By a pattern for a request that checks a right. The act that follows has a record of its own.
 CHECKS: Final = {
     "write auth/token/revoke-accessor only_check": "use the right to revoke credentials",
+    "write sys/shares only_check": "use the right to change shares",
     f"write {_USER}/invitation": "use the right to invite {user}",
     f"read {_USER}/namesakes": "look for namesakes of {user}",
     "(write|delete) forge-account/(?P<part>.+)": "use the right to change the {part} of an account",
@@ -190,6 +196,7 @@ CHECKS: Final = {
 # delete. A field in a phrase is a group of the pattern.
 VIEWS: Final = {
     "read sys/audit-records": "open the audit trail",
+    "read sys/shares": "list the shares",
     "read sys/access": "look up who has which rights",
     "list identity/entity/(id|name)/?": "list the people",
     "list identity/group/(id|name)/?": "list the groups",

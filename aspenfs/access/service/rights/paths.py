@@ -25,7 +25,8 @@ def resource_at(path: str, mountpoint: str) -> str:
     top, _, below = (path := clean(path)).partition("/")
     if top == "files":
         raise errors.InvalidArgument(
-            "access to files/ is decided by file modes: see `namei -l`, `getfacl` and `aspen export list`"
+            "access to files/ is decided by file modes: see `namei -l`, `getfacl` and `aspen export list`; "
+            "for a share that `aspen share` lists, give exports/NAME"
         )
     if not below:
         raise errors.InvalidArgument(_NAME_ONE)

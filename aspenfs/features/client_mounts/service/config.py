@@ -17,5 +17,7 @@ async def cluster_settings(resources: Resources, server: ClientServer) -> list[S
     for export in await server.registry.exports():
         values = export.described()
         command = f"aspen export create --replace {export.name} PATH... [OPTIONS]"
+        if export.is_share:
+            command = "aspen share PATH [OPTIONS]"
         settings += settings_of(f"export.{values.pop('name')}", values, command)
     return settings

@@ -47,7 +47,10 @@ class ExportedDirectories:
 
     def warnings(self) -> list[ClusterProblem]:
         missing = sorted({str(path) for path, ino in self._inos.items() if not ino})
-        advice = "its clients get ENOENT: create it again, or run `aspen export create --replace` without it"
+        advice = (
+            "its clients get ENOENT: create it again, or run `aspen export create --replace` without it, "
+            "or for a share `aspen share PATH --end`"
+        )
         return [
             conditions.EXPORT_MISSING(
                 f"the directory {path} is exported but missing", advice, subject=conditions.HOST

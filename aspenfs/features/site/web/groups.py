@@ -105,7 +105,7 @@ class GroupPages:
         """Returns the group's policies and shares, if the visitor may see them."""
         if not authorizer.may_sudo(SecretsOperation.READ, POLICY_PATH):
             return None
-        return await person_rights.explained(self._core.opened(), {"credentials": [group]})
+        return await person_rights.explained(self._core, {"credentials": [group]})
 
     async def _change_members(self, visit: Visit, authorizer: Authorizer, group: JSON) -> None:
         invitations.check_group(self._core, group["name"])

@@ -8,17 +8,18 @@ from aspenfs.access.core.mounts import MountTable
 from aspenfs.access.core.policies.policy_store import OF_ONE_TOKEN
 from aspenfs.access.core.policies.rules import CAPABILITIES
 from aspenfs.access.core.request import JSON
-from aspenfs.access.core.unsealed import UnsealedCore
+from aspenfs.access.core.router import AccessCore
 
 _OF_IDENTITY: Final = re.compile(r"grant-(?P<holder>[0-9a-f-]{36}|approle:.+)")  # see `grant_name`
 _OF_UNIX: Final = ("user-", "group-")  # begin the name of a share's rule in auth/unix, and of its policy
 
 
-async def explained(opened: UnsealedCore, shown: JSON) -> JSON:
+async def explained(core: AccessCore, shown: JSON) -> JSON:
     """Takes the result of `access.show`. Returns the written `policies`, and the `shares`.
 
     A share has the `name` of a secret or folder, whether it `writes`, and `through` whom the person has it.
     """
+    opened = core.opened()
     held = {name for credential in shown["credentials"] for name in credential["policies"]} - {"default"}
     of_unix = {rule.name for rule in await opened.users.all() if rule.name.startswith(_OF_UNIX)}
     written = []
@@ -26,19 +27,21 @@ async def explained(opened: UnsealedCore, shown: JSON) -> JSON:
     for policy in sorted(held):
         if generated := _OF_IDENTITY.fullmatch(policy):
             group = await opened.identities.get(GROUP, generated["holder"])
-            shares += await _shares_in(opened, policy, group.listed_name if group else "")
+            shares += await _shares_in(core, policy, group.listed_name if group else "")
         elif policy in of_unix:
-            shares += await _shares_in(opened, policy, "their Unix account")
+            shares += await _shares_in(core, policy, "their Unix account")
         elif not OF_ONE_TOKEN.fullmatch(policy):  # that token is among the credentials
             written.append(policy)
     return {"policies": written, "shares": sorted(shares, key=lambda share: share["name"])}
 
 
-async def _shares_in(opened: UnsealedCore, policy: str, through: str) -> list[JSON]:
+async def _shares_in(core: AccessCore, policy: str, through: str) -> list[JSON]:
+    opened = core.opened()
+    folders = await core.shared_folders()
     writes: dict[str, bool] = {}  # by the name of a secret or folder, which has several rules
     for rule in await opened.policies.rules_of(policy):
         if rule.allows & CAPABILITIES["read"]:
-            name = await _name_at(opened.mounts, rule.path)
+            name = folders.get(rule.path) or await _name_at(opened.mounts, rule.path)
             writes[name] = writes.get(name, False) or bool(rule.allows & CAPABILITIES["update"])
     return [{"name": name, "writes": writes[name], "through": through} for name in writes]
 

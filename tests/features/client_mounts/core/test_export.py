@@ -76,3 +76,10 @@ def test_a_replaced_export_shows_older_snapshots_only_of_what_it_had() -> None:
     assert wider.without_older_snapshots(9, first).snapshots_after == (9, 9, 5)
     assert wider.without_older_snapshots(9, released).snapshots_after == (9, 9, 0)
     assert released.without_older_snapshots(9, released) == released
+
+
+def test_a_share_is_the_13th_field_which_the_rows_of_earlier_releases_lack() -> None:
+    share = Export("team", (ExportPath(b"files/team", True),), 65529, 65529, is_share=True)
+    stored = msgpack.unpackb(msgpack.packb(share))
+    assert Export.from_fields(stored) == share
+    assert Export.from_fields(stored[:12]) == share._replace(is_share=False)
