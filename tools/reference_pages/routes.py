@@ -155,7 +155,7 @@ def _own_api() -> Iterator[str]:
         "identity/preview-sign-out": "name accessor",
         "identity/withdraw": "name",
         "identity/remove": "name",
-        "identity/check-name": "name",
+        "identity/check-name": "name groups",
         "identity/preview-link": "name login groups",
         "identity/resolve": "name to_grant with_tokens",
         **{f"identity/{one}": "name" for one in ("preview", "preview-own", "revoke", "revoke-own")},

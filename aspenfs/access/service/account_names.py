@@ -1,6 +1,7 @@
 """Compares the names of grants with this host's accounts, for other members and for `aspen status`.
 
 access.names   [[is_group, name, number], ...]   ->   [[this host's name, this host's number], ...]
+access.groups  a user's name or uid              ->   [the names and gids of its groups on this host]
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -13,10 +14,11 @@ from aspenfs import errors
 from aspenfs.access.core.logins.account_names import AccountName, HostAnswer
 from aspenfs.access.core.router import AccessCore
 from aspenfs.host import conditions
-from aspenfs.host.accounts import look_up
+from aspenfs.host.accounts import find_account, look_up
 from aspenfs.seams import PeerRequests
 
 _KIND: Final = "access.names"
+_GROUPS_KIND: Final = "access.groups"
 _ANSWER_S: Final = 2.0  # a command waits meanwhile
 _AGAIN_NS: Final = 60 * 10**9  # after which the host's accounts are compared again
 _WARNINGS_MAX: Final = 20
@@ -33,16 +35,26 @@ class MemberAccounts:
         self._others = others
         if peers is not None:
             peers.handle(_KIND, lambda sender, body: _look_up(body))
+            peers.handle(_GROUPS_KIND, lambda sender, user: _groups_of(user))
 
     async def ask(self, names: Sequence[AccountName]) -> Mapping[str, Sequence[HostAnswer] | None]:
-        answers: dict[str, Sequence[HostAnswer] | None] = {self._own(): await _look_up(names)}
+        own = {self._own(): await _look_up(names)}
+        return own | await self._ask_others(_KIND, [[*name] for name in names])
+
+    async def ask_groups(self, user: str) -> set[str]:
+        groups = set(await _groups_of(user))
+        for answer in (await self._ask_others(_GROUPS_KIND, user)).values():
+            groups.update(answer or ())
+        return groups
+
+    async def _ask_others(self, kind: str, body: Any) -> dict[str, Any]:
+        """Returns the answer of each other member by its name, or None for one that gives none."""
+        answers: dict[str, Any] = {}
 
         async def ask(peers: PeerRequests, node: int, host: str) -> None:
             answers[host] = None
             with suppress(errors.AspenError):
-                answers[host] = await peers.request(
-                    node, _KIND, [[*name] for name in names], timeout_s=_ANSWER_S
-                )
+                answers[host] = await peers.request(node, kind, body, timeout_s=_ANSWER_S)
 
         if self._peers is not None:
             async with trio.open_nursery() as nursery:
@@ -53,6 +65,11 @@ class MemberAccounts:
 
 async def _look_up(names: Any) -> list[HostAnswer]:
     return await trio.to_thread.run_sync(lambda: [look_up(*name) for name in names])
+
+
+async def _groups_of(user: Any) -> list[str]:
+    account = await trio.to_thread.run_sync(find_account, user)
+    return list(account.groups) if account else []
 
 
 class NameMismatches:

@@ -242,7 +242,7 @@ def _take_entity(name: str, steps: _Steps) -> bool:
 
     def is_link(step: Record) -> bool:
         details = step.get("details", {})
-        is_plain = details.keys() <= {"name", "aliases"} and details.get("name") == name
+        is_plain = details.keys() <= {"name", "aliases", "same_person"} and details.get("name") == name
         return is_plain and _is_request(step, "write identity/entity/edit")
 
     return steps.take(is_link) is not None

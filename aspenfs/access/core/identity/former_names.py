@@ -33,6 +33,8 @@ from aspenfs.access.core.identity.index import IdentityIndex, segment
 DELETED: Final = "deleted:"  # before the name of a deleted owner; no caller has such a name
 ALIAS: Final = "alias/"  # before another name by which tokens have denoted a deleted entity
 HOST: Final = "host/"  # before a given-up name that a group of the host had too
+UNIX_GROUP: Final = "@unix:"  # before the name or gid of a host's group, in a list of people
+PEOPLE_GROUP: Final = "@group:"  # before the id of a group of people
 USED: Final = "used/"  # before a given-up name that only templates have used, or before ACCESSOR/KEY
 _NAME_BYTES_MAX: Final = 256  # more than any name that is given up
 _LISTABLE: Final = re.compile(r"[^ ,]{1,99}")  # what a list of people accepts
@@ -104,19 +106,31 @@ class FormerNames:
         if not (present := self.index.name_of(owner)):
             return (DELETED + name)[:99]
         if name.startswith("@"):
-            return OwnedName.of(f"@{present}" if _LISTABLE.fullmatch(present) else f"@group:{owner}", owner)
+            listed = f"@{present}" if _LISTABLE.fullmatch(present) else PEOPLE_GROUP + owner
+            return OwnedName.of(listed, owner)
         return OwnedName.of(present.lower() if _LISTABLE.fullmatch(present) else f"entity:{owner}", owner)
 
     def host_groups(self, names: Iterable[str], since_ns: int = 0) -> list[str]:
         """Returns @unix:NAME for each @NAME that a host's group has shared with a group that gave it up."""
         plain = (name for name in names if name.startswith("@") and not isinstance(name, OwnedName))
-        return [f"@unix:{name[1:]}" for name in plain if self.owner(HOST + name, since_ns)]
+        return [unix_form(name) for name in plain if self.owner(HOST + name, since_ns)]
+
+    def of_new_role(self, name: str) -> str:
+        """Returns what a list of people stores for a new entry: for `@NAME` the group of people, if any."""
+        if name.startswith("@") and self.index.tells_groups_apart and (group := self.id_of(name)):
+            return self.follow(OwnedName.of(name, group), 0)
+        return name
 
     def id_of(self, name: str) -> str:
         """Returns the id of the entity or group that a result of `follow` denotes, or ""."""
         if isinstance(name, OwnedName):
             return name.owner
         return self.index.named("group" if name.startswith("@") else "entity", name.removeprefix("@"))
+
+
+def unix_form(name: str) -> str:
+    """Returns `@unix:NAME` for `@NAME`."""
+    return UNIX_GROUP + name.removeprefix("@")
 
 
 def rows_giving_up(names: Iterable[str], owner: str, latest_ns: int, time_ns: int) -> dict[str, bytes | None]:

@@ -4,7 +4,7 @@ Packages number their accounts in the order of installation, so a uid can be pos
 on the next.
 """
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 HostAnswer = tuple[str, int | None]  # a host's name for a number, or "", and its number for a name
@@ -34,6 +34,8 @@ class AccountName(NamedTuple):
 
 # Returns the answers of each member by its name, or None for a member that gives none.
 AskMembers = Callable[[Sequence[AccountName]], Awaitable[Mapping[str, Sequence[HostAnswer] | None]]]
+# Returns the names and gids of the groups that a user, by name or uid, has on any member that answers.
+AskGroups = Callable[[str], Awaitable[Collection[str]]]
 
 
 def no_names(is_group: bool, name: str, number: int) -> HostAnswer:
@@ -43,3 +45,7 @@ def no_names(is_group: bool, name: str, number: int) -> HostAnswer:
 
 async def no_members(names: Sequence[AccountName]) -> Mapping[str, Sequence[HostAnswer] | None]:
     return {}
+
+
+async def no_groups(user: str) -> Collection[str]:
+    return ()

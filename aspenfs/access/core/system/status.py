@@ -10,7 +10,14 @@ from typing import Final, NamedTuple
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.executor import Executor, no_sleep, run_inline
-from aspenfs.access.core.logins.account_names import AskMembers, LookUp, no_members, no_names
+from aspenfs.access.core.logins.account_names import (
+    AskGroups,
+    AskMembers,
+    LookUp,
+    no_groups,
+    no_members,
+    no_names,
+)
 from aspenfs.access.core.request import JSON, SecretsResponse
 from aspenfs.access.core.seal.state import Seal
 from aspenfs.seams import Clock
@@ -31,7 +38,8 @@ class NodeDescription(NamedTuple):
     members' names, and `has_group` whether this host has a group of a name. `sleep` waits for some seconds.
     `in_turn` runs one function at a time off the event loop. `look_up` and `ask_members` find the names of
     uids and gids on this host and on all members, and `uids_with_gid` the users of a primary group.
-    `group_members` returns the uid and primary gid of all members of a group.
+    `group_members` returns the uid and primary gid of all members of a group, and `ask_groups` a user's
+    groups on all members.
     """
 
     release: str = ""
@@ -46,6 +54,7 @@ class NodeDescription(NamedTuple):
     ask_members: AskMembers = no_members
     uids_with_gid: Callable[[int], Iterable[int]] = lambda _: ()
     group_members: Callable[[str], Iterable[tuple[int, int]]] = lambda _: ()
+    ask_groups: AskGroups = no_groups
 
 
 ALONE: Final = NodeDescription()

@@ -52,6 +52,10 @@ class ResourceRights:
         """Returns the users and @groups that a resource names, since a host may not list all of its own."""
         return ()
 
+    def notes(self, path: str) -> Sequence[str]:
+        """Returns what the verdicts on a resource do not show of its own rules."""
+        return ()
+
     async def folder_at(self, path: str) -> NamedFolder | None:
         """Returns the folder that a path without a final slash names, if there is one."""
         return None

@@ -10,9 +10,9 @@ from aspenfs.console.output import local_time, print_json
 from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import print_table
 from aspenfs.features.forge.cli.client import TrackerClient, on_repository, read_text, safe
-from aspenfs.features.forge.cli.guest_shares import warn_of_missing_shares
 from aspenfs.features.forge.cli.login_names import warn_of_login_names
 from aspenfs.features.forge.cli.removals import print_policy_removals, print_removed_rules
+from aspenfs.features.forge.cli.role_remarks import print_role_remarks
 from aspenfs.features.forge.cli.transport import request, uses_own_node
 
 
@@ -39,7 +39,7 @@ def policy(tracker: TrackerClient, file: IO[bytes] | None) -> None:
         print_policy_removals(before, current["policy"])
         print_removed_rules(tracker.name, before, current["policy"])
         warn_of_login_names(current["policy"])
-        warn_of_missing_shares(current)
+        print_role_remarks(current)
     if tracker.as_json:
         print_json(current["policy"])
     else:

@@ -3,7 +3,7 @@
 from typing import NamedTuple, Protocol
 
 from aspenfs.access.core.decision import UNRESTRICTED, Subject
-from aspenfs.access.core.identity.former_names import FormerNames, OwnedName
+from aspenfs.access.core.identity.former_names import UNIX_GROUP, FormerNames, OwnedName
 
 
 class ByteSource(Protocol):
@@ -26,7 +26,7 @@ class RefChange(NamedTuple):
 class Principal(NamedTuple):
     """A user as policies see them. `names` has `*`, the user's name and uid, and each group as `@group`.
 
-    It is empty for a user whose identity is disabled.
+    A Unix group is there as `@unix:group` too. `names` is empty for a user whose identity is disabled.
     """
 
     uid: int
@@ -44,6 +44,11 @@ class Principal(NamedTuple):
     def is_called(self, name: str) -> bool:
         """Whether an entry of a list of people denotes the user."""
         return name.owner in self.ids if isinstance(name, OwnedName) else name in self.names
+
+    @property
+    def unix_groups(self) -> set[str]:
+        """The entries `@NAME` of `names` that stand for a Unix group, and maybe for a group of people too."""
+        return {f"@{name.removeprefix(UNIX_GROUP)}" for name in self.names if name.startswith(UNIX_GROUP)}
 
     def was(self, author: str, time_ns: int) -> bool:
         """Whether the user is the one who was recorded as `author` at that time."""

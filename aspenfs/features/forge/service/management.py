@@ -22,7 +22,12 @@ from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.validation import check_line
 from aspenfs.features.forge.service.guest_shares import GuestShares
 from aspenfs.features.forge.service.requester import Requester, SelfServiceMethod, audited_methods
-from aspenfs.features.forge.service.rpc import describe_change, describe_for_admin, describe_repository
+from aspenfs.features.forge.service.rpc import (
+    describe_change,
+    describe_for_admin,
+    describe_repository,
+    describe_roles,
+)
 
 _SETTINGS: Final = " ".join((*ROLES, "rules description branch fsck keep_unreachable_s object_format"))
 
@@ -41,7 +46,9 @@ def _check_stays_admin(requester: Requester, repository: Repository, wanted: JSO
     Raises InvalidArgument if the change would lock its own author out, as a misspelt name does.
     """
     repository.settings.check_admin(requester.who, "change it")
-    if not change_settings(repository.settings, wanted).may_administer(requester.who):
+    if not change_settings(repository.settings, wanted, repository.former_names).may_administer(
+        requester.who
+    ):
         raise errors.InvalidArgument("admins: you cannot remove yourself; ask another admin")
 
 
@@ -106,15 +113,15 @@ async def add_to_role(requester: Requester, name: str, role: str, person: str) -
 async def _policy(requester: Requester, given: JSON) -> Mapping[str, Any]:
     name = _name(given)
     repository = requester.find_to_change(name) if "text" in given else requester.find(name)
-    shares = {}
+    remarks = {}
     if "text" in given:
         await _permit(requester, SecretsOperation.UPDATE, name)
         text = fields.text(given, "text")
         expected = fields.text(given, "expected", "") or None
         _check_stays_admin(requester, repository, policy_file.parse(text))
         await requester.service.forge.set_policy(name, requester.who, text, expected)
-        shares = await GuestShares(requester.service.secrets).described(repository.settings)
-    return policy_file.described(repository.settings) | shares
+        remarks = await describe_roles(requester.service, repository.settings)
+    return policy_file.described(repository.settings) | remarks
 
 
 async def _rename(requester: Requester, given: JSON) -> Mapping[str, Any]:

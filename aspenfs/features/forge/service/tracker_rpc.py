@@ -44,8 +44,8 @@ from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX, Tracker
 from aspenfs.features.forge.core.validation import check_choice
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.service.git_process import ConcurrencyLimit
-from aspenfs.features.forge.service.guest_shares import GuestShares
 from aspenfs.features.forge.service.requester import Requester, known_fields
+from aspenfs.features.forge.service.rpc import describe_roles
 from aspenfs.host.accounts import getpwnam
 from aspenfs.limits import CONTROL_PAGE_BYTES
 from aspenfs.text import json_bytes
@@ -373,12 +373,12 @@ async def _checks(request: _Request) -> list[dict[str, Any]]:
 async def _policy(request: _Request) -> dict[str, Any]:
     """Returns a repository's policy. With the parameter `text`, it first stores that as the policy."""
     settings = request.of_any_kind.settings
-    shares = {}
+    remarks = {}
     if (text := request.optional("text", str)) is not None:
         expected = request.optional("expected", str)
         settings = await request.forge.set_policy(settings.name, request.author, text, expected)
-        shares = await GuestShares(request.requester.service.secrets).described(settings)
-    return policy_file.described(settings) | shares
+        remarks = await describe_roles(request.requester.service, settings)
+    return policy_file.described(settings) | remarks
 
 
 async def _reflog(request: _Request) -> None:

@@ -285,7 +285,7 @@ class RepositoriesRestore:
         change: Callable[[], Awaitable[object]]
         if subject == POLICY:
             wanted, present = map(policy_file.render, settings)
-            change = partial(forge.set_policy, name, self._who, wanted, present, is_restore=True)
+            change = partial(forge.restore_policy, name, self._who, old.settings, present)
         else:
             wanted, present = (side.description for side in settings)
             change = partial(forge.change, name, self._who, description=wanted)

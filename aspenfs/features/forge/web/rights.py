@@ -27,6 +27,11 @@ class RepositoryRights(ResourceRights):
         settings = self._forge.find(path.removeprefix("forge/")).settings
         return [name for role in ROLES for name in getattr(settings, role)]
 
+    def notes(self, path: str) -> Sequence[str]:
+        if not path.startswith("forge/"):
+            return ()
+        return self._forge.group_notes(self._forge.find(path.removeprefix("forge/")).settings)
+
     async def verdicts(self, credential: Credential, path: str) -> Sequence[ActionVerdict]:
         """Judges whether `credential` may read, propose to, write to and administer a repository.
 

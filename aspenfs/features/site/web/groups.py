@@ -3,6 +3,7 @@
 They send the requests of `aspen identity group`, with the visitor's token.
 """
 
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 from urllib.parse import urlencode
@@ -51,9 +52,13 @@ class GroupPages:
         if not visit.is_recent:
             return await self._site.sign_in_again(visit)
         try:
-            await self._change_members(visit, authorizer, group)
+            warnings = await self._change_members(visit, authorizer, group)
         except _REFUSALS as error:
             return (await self._show(visit, authorizer, group)).refused(error)
+        if warnings:
+            visit.took_effect = True
+            page = await self._show(visit, authorizer, await self._group(authorizer, name))
+            return page.with_warnings(warnings)
         return redirect(f"/groups?{urlencode({'name': group['name']})}")
 
     async def _list(self, visit: Visit, authorizer: Authorizer) -> WebPage:
@@ -107,7 +112,8 @@ class GroupPages:
             return None
         return await person_rights.explained(self._core, {"credentials": [group]})
 
-    async def _change_members(self, visit: Visit, authorizer: Authorizer, group: JSON) -> None:
+    async def _change_members(self, visit: Visit, authorizer: Authorizer, group: JSON) -> Sequence[str]:
+        """Adds or removes a member, and returns the warnings."""
         invitations.check_group(self._core, group["name"])
         match visit.form.get("action"):
             case "add":
@@ -123,9 +129,10 @@ class GroupPages:
                 change = {"remove_ids": [visit.form.get("id", "")]}
             case _:
                 raise errors.InvalidArgument("unknown form action: reload the page")
-        await authorizer.request(
+        answer = await authorizer.request(
             SecretsOperation.UPDATE, "identity/group/edit", {"name": group["name"], **change}
         )
+        return answer.warnings
 
 
 def _rights_digest(group: JSON, rights: JSON | None) -> str:

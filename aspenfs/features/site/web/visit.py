@@ -55,6 +55,10 @@ class WebPage:
         """
         return replace(self, values={**self.values, "refusal": str(error)}, status=status_of(error))
 
+    def with_warnings(self, warnings: Sequence[str]) -> WebPage:
+        """Returns the same page with the warnings of a change that has taken effect."""
+        return replace(self, values={**self.values, "change_warnings": list(warnings)})
+
 
 class ConcealedTexts:
     """The texts of one page that no renderer may get. Its template prints a placeholder for each."""

@@ -246,6 +246,7 @@ async def test_a_group_of_the_host_keeps_its_roles_when_a_namesake_goes():
         lambda: at.rename(name, "eng", "group"),
         lambda: at("delete", f"identity/group/name/{name}"),
     ):
+        await at("delete", f"identity/group/name/{name}")
         await at.grant(f"@{name}")
         await at.write("identity/group", name=name)
         await leave()

@@ -3,6 +3,8 @@
 import pytest
 
 from aspenfs import errors
+from aspenfs.features.forge.core import policy_file
+from aspenfs.features.forge.core.policy import change_settings
 from tests.support.forge.teams import ADMIN, Team, in_team
 
 LISTS = 'readers = []\nwriters = ["bob"]\nadmins = ["admin"]\n'
@@ -24,6 +26,8 @@ async def test_only_a_newly_typed_reviewer_must_be_known(team: Team):
 
     imported = {"refs": "refs/heads/main", "approvals": 1, "reviewers": ["gone"]}
     await forge.change(name, ADMIN, rules=[imported])
-    await forge.set_policy(name, ADMIN, RULE.format('"gone", "former"'), is_restore=True)
+    present = team.repository.settings
+    old = change_settings(present, policy_file.parse(RULE.format('"gone", "former"')))
+    await forge.restore_policy(name, ADMIN, old, policy_file.render(present))
     text = 'reporters = ["new"]\n' + RULE.format('"*", "@ops", "bob", "former", "gone", "new"')
     assert len((await forge.set_policy(name, ADMIN, text)).rules[-1].reviewers) == 6

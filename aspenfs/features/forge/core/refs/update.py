@@ -492,7 +492,7 @@ class _Attempt:
             self._plan.compares.append(self._all_refs_same)
         if wanted:
             self._settings.check_admin(self._who, "change it")
-            settings = change_settings(settings or self._settings, wanted)
+            settings = change_settings(settings or self._settings, wanted, repository.former_names)
             self._plan.compares += repository.permit_format(settings.format)
         if settings is not None:
             self._plan.operations.append(put(rows.SETTINGS + repository.id, pack_settings(settings)))

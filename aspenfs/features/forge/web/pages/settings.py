@@ -50,8 +50,9 @@ async def new_repository(visit: Visit, visitor: Visitor) -> WebPage | Response:
 
 
 def _address_after(answer: Mapping[str, Any], name: str) -> str:
-    """Returns the page of a new or renamed repository, or its settings if those have a warning."""
-    return f"/forge/{quote(name)}{'/-/settings#access' if 'missing_shares' in answer else ''}"
+    """Returns the page of a new or renamed repository, or its settings if those have a remark."""
+    has_remark = "missing_shares" in answer or "group_notes" in answer
+    return f"/forge/{quote(name)}{'/-/settings#access' if has_remark else ''}"
 
 
 async def answer(repository_visit: RepositoryVisit) -> WebPage | Response:
@@ -82,6 +83,7 @@ async def _page(repository_visit: RepositoryVisit, removed: RefRule | None = Non
         general=_general_fields(repository_visit),
         roles=_role_fields(settings),
         missing_shares=await GuestShares(visitor.service.secrets).missing(settings),
+        group_notes=visitor.service.forge.group_notes(settings),
         meanings=policy_file.MEANINGS,
         rules=[_rule_fields(rule) for rule in settings.rules],
         matches=[await describe_matches(repository_visit.repository, rule) for rule in settings.rules],

@@ -1,4 +1,4 @@
-"""Warns of the roles of guests that have no effect, as the daemon has reported them."""
+"""Prints the daemon's remarks on roles: those of guests that have no effect, and names of two groups."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -8,7 +8,9 @@ import click
 from aspenfs.console.output import escape_text
 
 
-def warn_of_missing_shares(answer: Mapping[str, Any]) -> None:
+def print_role_remarks(answer: Mapping[str, Any]) -> None:
+    for note in answer.get("group_notes", ()):
+        click.echo(f"aspen: {escape_text(note)}", err=True)
     for share in answer.get("missing_shares", ()):
         cause = escape_text(share["cause"])
         click.echo(f"aspen: warning: {cause}. An administrator can run:\n  {share['command']}", err=True)
