@@ -75,7 +75,8 @@ class LinkRecords:
         link = _Link(entity, linked, ids)
         if self._noticed.get(entity) == link:
             return
-        with trio.move_on_after(_NOTICE_S):
+        # A full disk must not keep people from mounting. `look` repeats what fails here.
+        with trio.move_on_after(_NOTICE_S), suppress(errors.AspenError):
             await _record_agreed(core, [link])
         self._noticed.keep(entity, link)
         self._compared = None

@@ -204,6 +204,18 @@ async def test_a_member_that_is_cut_off_records_nothing(members):
 
 
 @scene
+async def test_a_member_that_cannot_store_a_record_serves_the_mount(members):
+    async def refuse(*_):
+        raise errors.NoSpace
+
+    await members.link()
+    await members.status("a")
+    members.give("a", of_kim=("dev", "ops"))
+    members.store.txn = refuse
+    assert await members.mounts("a") == (1002, 100, 2000)
+
+
+@scene
 async def test_members_at_rest_ask_and_write_nothing(members):
     await members.link()
     await members.status("a")
