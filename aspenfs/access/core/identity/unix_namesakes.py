@@ -56,7 +56,13 @@ class UnixNamesakes:
                 continue
             is_renamed = former is not None and former.listed_name != wanted.listed_name
             had_own_users = former is not None and _has_own_users(former)
-            if not is_renamed and (had_own_users or not _has_own_users(wanted)):
+            gains_users = _has_own_users(wanted) and not had_own_users
+            # Without its link to another account, an entity would act as its namesake.
+            had_other_account = former is not None and any(
+                alias.accessor == UNIX and not _is_namesake(alias, former) for alias in former.aliases
+            )
+            may_fall_back = wanted.kind == ENTITY and had_other_account and _has_own_users(wanted)
+            if not (is_renamed or gains_users or may_fall_back):
                 continue
             if wanted.kind == ENTITY:
                 await self._check_person(wanted, is_renamed=is_renamed)

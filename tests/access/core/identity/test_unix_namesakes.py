@@ -212,6 +212,18 @@ async def test_a_person_gets_no_name_that_has_the_roles_of_a_unix_account(name, 
 
 
 @in_trio
+async def test_the_end_of_a_link_to_another_account_gives_no_role_of_the_namesake():
+    at = await Company().start()
+    await at.change(readers=["kim"])
+    entity = await at.entity("kim", (UNIX, "lee"), (at.accessor, "1"))
+    link = (await at.core.opened().identities.get("entity", entity)).alias_in(UNIX)
+    with pytest.raises(errors.InvalidArgument, match="account kim .kim among the readers of r"):
+        await at("delete", f"identity/entity-alias/id/{link.id}")
+    await at.write(f"identity/entity/id/{entity}", name="kimberly")
+    await at("delete", f"identity/entity-alias/id/{link.id}")
+
+
+@in_trio
 async def test_a_login_gets_no_role_by_a_gid_that_is_not_the_recorded_one():
     at = await Company().start()
     kim = await at.entity("kim", (UNIX, "kim"))
