@@ -754,3 +754,33 @@ def test_refusals_say_what_to_do(folder: Folder) -> None:
         assert expected in aspen_files(folder.host, ANN, "rollback", *words, code=None).err
     folder.member.call("files.keep", keep_s=0)
     assert "aspen files keep 7d" in aspen_files(folder.host, ANN, "history", folder.path, code=1).err
+
+
+def test_a_mounted_folder_that_is_young_or_made_anew_has_all_its_versions(folder: Folder) -> None:
+    member = folder.member
+    export = folder.truth.name
+    make_export(member, export, f"files/team/{export}", "--trust", "users")
+
+    def record(script: str) -> str:
+        folder.sh(ANN, script)
+        return folder.now()
+
+    without_folder = record("echo 1 > notes")
+    record("mkdir shop; echo first > shop/plan")
+    record("rm -r shop")
+    for number in range(4):  # the search's middle falls between the two lives of the folder
+        record(f"echo {number} >> notes")
+    record("mkdir shop; echo the second > shop/plan")
+    with closing(ClientHost(2, member.network, "allow_other")) as host:
+        host.attach(add_client(member, export, f"{export}-laptop"), "--subtree", f"/files/team/{export}/shop")
+        record("rm shop/plan")
+        plan = host.mountpoint / "plan"
+        versions = aspen_files(host, ANN, "history", plan, "--json").json["versions"]
+        assert [version["size"] for version in versions] == [len("the second\n"), len("first\n")]
+        assert len(aspen_files(host, ANN, "history", host.mountpoint, "--json").json["changes"]) == 4
+        aspen_files(host, ANN, "rollback", plan)
+        assert (folder.truth / "shop/plan").read_text() == "the second\n"
+        for words in (plan,), (host.mountpoint, "--delete"):
+            refusal = aspen_files(host, ANN, "rollback", *words, "--before", without_folder, code=None)
+            assert "did not exist at" in refusal.err
+        assert (folder.truth / "shop/plan").exists()

@@ -14,7 +14,7 @@ from typing import Final
 
 from aspenfs.console.mount_paths import working_directory
 from aspenfs.console.output import Failure, escape_bytes, failures, local_time
-from aspenfs.features.files.cli.undo.trees import Names, Tree
+from aspenfs.features.files.cli.undo.trees import AbsentTree, Names, Tree
 from aspenfs.host import presence
 from aspenfs.host.mount_table import MountInfo, aspen_mounts
 from aspenfs.stored.hidden_attributes import OWNERS_XATTR
@@ -55,7 +55,13 @@ class History:
         return Tree(self.mountpoint, is_live=True, maps_owners=self.maps_owners)
 
     def tree(self, moment: int) -> Tree:
-        return Tree(self.directory(moment), is_live=False, maps_owners=self.maps_owners)
+        """Returns the files of a moment. Raises FileNotFoundError if it has expired."""
+        try:
+            return Tree(self.directory(moment), is_live=False, maps_owners=self.maps_owners)
+        except FileNotFoundError:
+            if self.at(moment) != moment:
+                raise
+            return AbsentTree(moment, maps_owners=self.maps_owners)
 
     def directory(self, moment: int) -> str:
         return f"{self.mountpoint}/.snapshots/{_name(moment)}"

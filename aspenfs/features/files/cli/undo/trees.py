@@ -9,7 +9,7 @@ import os
 import stat
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import Final, NamedTuple, Self
+from typing import Final, NamedTuple, NoReturn, Self
 
 from aspenfs.limits import MIB
 from aspenfs.stored.hidden_attributes import OWNERS_XATTR, StoredOwners
@@ -209,3 +209,18 @@ class Tree:
                 with suppress(FileNotFoundError):
                     entries[os.fsencode(entry.name)] = entry.stat(follow_symlinks=False)
         return entries
+
+
+class AbsentTree(Tree):
+    """A moment at which the mounted folder did not exist. It has no names, and not even a top."""
+
+    def __init__(self, moment: int, *, maps_owners: bool) -> None:
+        self.is_live = False
+        self.maps_owners = maps_owners
+        self.moment = moment
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+    def directory(self, path: Names) -> NoReturn:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
