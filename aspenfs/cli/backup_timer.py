@@ -43,14 +43,14 @@ def unit_texts(state: Path, schedule: BackupSchedule) -> dict[str, str]:
     # `at` is HH:MM, of which an hourly timer takes only the minutes.
     calendar = {"hour": f"*{schedule.at[2:]}", "day": schedule.at, "week": f"Sun {schedule.at}"}
     last = last_mount.find(StateDirectory(state))
-    program = installed.program("aspen")
+    program = systemd.quoted(installed.program("aspen"))
     service = f"""\
 After=remote-fs.target {last.unit if last else ""}
-RequiresMountsFor={_quoted(schedule.disk)}
+RequiresMountsFor={systemd.quoted(schedule.disk)}
 
 [Service]
 Type=oneshot
-ExecStart={_quoted(program)} --state-dir {_quoted(state).replace("$", "$$")} backup schedule --run
+ExecStart={program} --state-dir {systemd.quoted(state).replace("$", "$$")} backup schedule --run
 # A run after a boot may find no quorum yet.
 Restart=on-failure
 RestartSec=20min
@@ -113,9 +113,3 @@ def systemctl(*words: str, advice: str = "") -> None:
     done = subprocess.run(["systemctl", *words], capture_output=True, text=True, check=False)
     if done.returncode:
         raise Failure(f"systemctl {' '.join(words)} failed: {done.stderr.strip()}", advice=advice)
-
-
-def _quoted(path: Path | str) -> str:
-    """Returns a path as one word of systemd.syntax(7)."""
-    escapes = {"\\": "\\\\", '"': '\\"', "%": "%%", "\n": "\\n"}
-    return '"' + "".join(escapes.get(character, character) for character in str(path)) + '"'

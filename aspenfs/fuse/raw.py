@@ -7,7 +7,7 @@ once, whatever its handler does.
 import errno
 import logging
 import struct
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
 from types import MappingProxyType
@@ -74,16 +74,18 @@ class RawCalls:
         fast_paths: Mapping[int, FastPath] = MappingProxyType({}),
         endless: StreamingFiles | None = None,
         echo: Handler = _refuse_echo,
+        echo_pids: Container[int] = (),
     ) -> None:
         """`initialised` receives the kernel's INIT before libfuse answers it. `fast_paths` are synchronous
         handlers, which are tried before `handlers`. `echo` gets the requests of echo processes (`echo.py`),
-        including those that a previous daemon has left.
+        including those that a previous daemon has left. It knows those without root by `echo_pids`.
         """
         self._handlers = handlers
         self._initialised = initialised
         self._fast_paths = fast_paths
         self.endless = endless or StreamingFiles()  # its reads are interrupted from here too
         self._echo = Uninterruptible(echo)
+        self._echo_pids = echo_pids
         # Maps a request's id to the scope that an INTERRUPT cancels, from its arrival until its handler ends.
         self._under_way: dict[int, trio.CancelScope] = {}
         self._nursery: trio.Nursery | None = None
@@ -116,7 +118,8 @@ class RawCalls:
             assert self._nursery is not None
             request = RawRequest(opcode, unique, header.inode, header.uid, header.gid, header.pid, arguments)
             handler, fast_path = self._handlers.get(opcode), self._fast_paths.get(opcode)
-            if header.gid == ECHO_GID and header.uid == 0 and opcode != _GETXATTR:
+            has_echo_ids = header.gid == ECHO_GID and header.uid == 0
+            if (has_echo_ids or header.pid in self._echo_pids) and opcode != _GETXATTR:
                 handler = self._echo
                 fast_path = None
             if handler is None:

@@ -2,7 +2,8 @@
 
 The kernel raises an event only for a system call. These calls bear GID, by which the daemon passes them to
 code that has no way to the store (`fuse/echo.py`). They go through a detached copy of the mount, which does
-not keep the mount busy. This module imports only the standard library.
+not keep the mount busy. A process without root can have neither: the daemon knows it by its pid, and it opens
+the mount itself for each call. This module imports only the standard library.
 """
 
 import ctypes
@@ -31,17 +32,20 @@ _OPEN_TREE = 428  # a system call of Linux 5.2
 _MOUNT_SETATTR = 442  # a system call of Linux 5.12
 _OPEN_TREE_CLONE = _MOUNT_ATTR_RDONLY = _PR_SET_PDEATHSIG = 1
 _AT_FDCWD = -100
-_AT_SYMLINK_NOFOLLOW = 0x100
 _AT_EMPTY_PATH = 0x1000
+_AT_STATX_FORCE_SYNC = 0x2000
+_STATX_UID = 8
+_STATX_BYTES = 256
 _MS_PRIVATE = 1 << 18
 _ONLY_MTIME: Final = (ctypes.c_long * 4)(0, (1 << 30) - 2, 0, (1 << 30) - 1)  # UTIME_OMIT, UTIME_NOW
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
-def obstacle(uid: int = 0) -> str | None:
+def obstacle(uid: int = 0, *, is_private_client: bool = False) -> str | None:
     """Returns what this process, or a daemon of `uid`, lacks in order to run an echo process, or None."""
     if uid or os.geteuid():
-        return "only root may mount with it"
+        # A user finds no other user's watches, and only a client's calls are checked a second time.
+        return None if is_private_client else "only root may give it to a member, or with allow_other"
     held = int(_read("/proc/self/status").partition(b"\nCapEff:")[2].split()[0], 16)
     if missing := [f"CAP_{name}" for name, bit in _CAPABILITIES.items() if not held >> bit & 1]:
         return f"it needs {', '.join(missing)}"
@@ -113,7 +117,10 @@ class _WatchSearch:
 
 
 class _MountCopy:
-    """A copy of the mount without the mounts inside it. It exists from its first use until the unmount."""
+    """A copy of the mount without the mounts inside it. It exists from its first use until the unmount.
+
+    Without root it is the mount itself, which is busy until `close`.
+    """
 
     def __init__(self, mountpoint: bytes, device: int, hidden: bytes) -> None:
         self._mountpoint = mountpoint
@@ -122,21 +129,22 @@ class _MountCopy:
         self._root: int | None = None
 
     def close_if_unmounted(self, table: bytes) -> None:
-        if self._root is not None and not re.search(rb"(?m)^\d+ \d+ 0:%d " % self._device, table):
+        if not re.search(rb"(?m)^\d+ \d+ 0:%d " % self._device, table):
+            self.close()
+
+    def close(self) -> None:
+        if self._root is not None:
             os.close(self._root)
             self._root = None
 
     def _open_root(self) -> int:
         if self._root is None:
-            root = _checked(_libc.syscall(_OPEN_TREE, _AT_FDCWD, self._mountpoint, _OPEN_TREE_CLONE))
+            root = os.open(self._mountpoint, os.O_PATH) if os.geteuid() else _copy_mount(self._mountpoint)
             with ExitStack() as stack:
                 stack.callback(os.close, root)
                 if os.fstat(root).st_dev != os.makedev(0, self._device):
                     raise OSError(errno.ENODEV, "another file system is at the mountpoint")
                 stack.pop_all()
-            # struct mount_attr: the flags to set, those to clear, the propagation, a user namespace.
-            wanted = (ctypes.c_uint64 * 4)(0, _MOUNT_ATTR_RDONLY, _MS_PRIVATE, 0)
-            _libc.syscall(_MOUNT_SETATTR, root, b"", _AT_EMPTY_PATH, wanted, ctypes.c_size_t(32))
             self._root = root
         return self._root
 
@@ -151,6 +159,17 @@ class _MountCopy:
         if (status.st_dev, status.st_ino) != (os.makedev(0, self._device), inode):
             raise OSError(errno.ESTALE, "the directory has been moved")
         return at
+
+    def _pin(self, stack: ExitStack, at: int, name: bytes) -> int:
+        """Returns a descriptor of O_PATH for a name. Raises EXDEV if another file system is mounted on it."""
+        inode = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=at)
+        stack.callback(os.close, inode)
+        if os.fstat(inode).st_dev != os.makedev(0, self._device):
+            raise OSError(errno.EXDEV, "another file system is mounted there")
+        if os.geteuid():  # utimensat(2) checks the cached owner, and the daemon's reply names this user
+            flags = _AT_EMPTY_PATH | _AT_STATX_FORCE_SYNC
+            _checked(_libc.statx(inode, b"", flags, _STATX_UID, ctypes.create_string_buffer(_STATX_BYTES)))
+        return inode
 
     def perform(self, call: str, route: Route, target: Route | None, is_made_up: bool) -> int:
         """Makes a call on the name of `route`. Returns 0 or an errno, ENODEV if the mount is out of reach."""
@@ -168,14 +187,24 @@ class _MountCopy:
                 if target is not None:
                     _, _, new_name = target
                     os.rename(name, new_name, src_dir_fd=at, dst_dir_fd=self._enter(stack, target))
+                elif call in ("attrib", "modify", "close_write"):
+                    _call_on_inode(call, self._pin(stack, at, name))
                 else:
-                    _call(stack, call, at, name)
+                    _call_on_name(call, at, name)
         except OSError as error:
             return error.errno or errno.EIO
         return 0
 
 
-def _call(stack: ExitStack, call: str, at: int, name: bytes) -> None:
+def _copy_mount(mountpoint: bytes) -> int:
+    root = _checked(_libc.syscall(_OPEN_TREE, _AT_FDCWD, mountpoint, _OPEN_TREE_CLONE))
+    # struct mount_attr: the flags to set, those to clear, the propagation, a user namespace.
+    wanted = (ctypes.c_uint64 * 4)(0, _MOUNT_ATTR_RDONLY, _MS_PRIVATE, 0)
+    _libc.syscall(_MOUNT_SETATTR, root, b"", _AT_EMPTY_PATH, wanted, ctypes.c_size_t(32))
+    return root
+
+
+def _call_on_name(call: str, at: int, name: bytes) -> None:
     match call:
         case "mknod" | "mkdir" | "unlink" | "rmdir":
             getattr(os, call)(name, dir_fd=at)
@@ -185,14 +214,18 @@ def _call(stack: ExitStack, call: str, at: int, name: bytes) -> None:
         case "stat":  # twice, in case an invalidation has overtaken the first
             os.lstat(name, dir_fd=at)
             os.lstat(name, dir_fd=at)
+
+
+def _call_on_inode(call: str, inode: int) -> None:
+    path = b"/proc/self/fd/%d" % inode  # for a symbolic link it leads to the link, and not to its target
+    match call:
         case "attrib":
-            os.utime(name, dir_fd=at, follow_symlinks=False)
+            os.utime(path)
         case "modify":
-            _checked(_libc.utimensat(at, name, _ONLY_MTIME, _AT_SYMLINK_NOFOLLOW))
+            _checked(_libc.utimensat(_AT_FDCWD, path, _ONLY_MTIME, 0))
         case "close_write":
-            stack.callback(os.close, file := os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=at))
-            if stat.S_ISREG(os.fstat(file).st_mode):  # a device may have taken its place
-                os.close(os.open(f"/proc/self/fd/{file}", os.O_WRONLY | os.O_NONBLOCK))
+            if stat.S_ISREG(os.fstat(inode).st_mode):  # a device may have taken its place
+                os.close(os.open(path, os.O_WRONLY | os.O_NONBLOCK))
 
 
 def main() -> None:
@@ -215,6 +248,9 @@ def main() -> None:
             if (request := marshal.load(sys.stdin.buffer)) is None:
                 began_s = time.thread_time()
                 answer = marshal.dumps((search.run(), time.thread_time() - began_s))
+            elif os.geteuid():  # in the main thread, whose requests bear the process's pid
+                answer = marshal.dumps(copy.perform(*request))
+                copy.close()
             else:
                 answer = marshal.dumps(caller.submit(copy.perform, *request).result())
             sys.stdout.buffer.write(len(answer).to_bytes(LENGTH_BYTES) + answer)

@@ -6,8 +6,9 @@ while aspenfs is not mounted at the path.
 
 import os
 import shlex
-from collections.abc import Sequence
-from contextlib import suppress
+import stat
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +19,7 @@ from aspenfs.host.mount_table import aspen_mounts, read_mounts
 PROTECTED: Final = Path("/var/lib/aspenfs-mountpoints")
 _NAMES_SHOWN: Final = 3
 _FS_IMMUTABLE_FL: Final = 0x10
+_WRITE_BITS: Final = 0o222
 
 
 def first_names(path: str) -> list[str]:
@@ -42,6 +44,30 @@ def covered_files(path: str, names: Sequence[str]) -> list[conditions.Finding]:
     cause = f"{path} is not empty: the mount covers files that are only on this host ({', '.join(names)})"
     advice = f"unmount, run `mv -T {place} {aside} && mkdir {place}`, mount again, and copy in what you need"
     return [conditions.FILES_COVERED(cause, advice, subject=conditions.HOST)]
+
+
+def make_read_only(path: str) -> None:
+    """Removes the write permissions of an empty mountpoint. Unlike `protect` that needs no root and allows
+    rmdir(2), but does not stop root.
+    """
+    if not first_names(path):  # else its files must stay movable
+        with suppress(OSError):  # it is another user's, or its file system has no modes
+            os.chmod(path, stat.S_IMODE(os.stat(path).st_mode) & ~_WRITE_BITS)
+
+
+@contextmanager
+def writable_for_mounting(path: str) -> Iterator[None]:
+    """Undoes `make_read_only` for a block that mounts, since fusermount3 refuses such a directory."""
+    with ExitStack() as stack:
+        if os.geteuid() and not os.access(path, os.W_OK):
+            with suppress(OSError):  # fusermount3 then names the cause
+                # The descriptor still leads to the bare directory when the mount covers that.
+                descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+                stack.callback(os.close, descriptor)
+                mode = stat.S_IMODE(os.fstat(descriptor).st_mode)
+                os.fchmod(descriptor, mode | stat.S_IWUSR)
+                stack.callback(os.fchmod, descriptor, mode)
+        yield
 
 
 def protect(path: str) -> list[str]:

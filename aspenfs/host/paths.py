@@ -206,8 +206,17 @@ def logins_file(environ: Mapping[str, str]) -> Path:
     return _configuration(environ) / "logins.json"
 
 
+def user_units_directory(environ: Mapping[str, str]) -> Path:
+    """Returns where a user's own units of systemd are."""
+    return _xdg_config_home(environ).absolute() / "systemd/user"
+
+
 def _configuration(environ: Mapping[str, str]) -> Path:
-    return Path(environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")) / "aspenfs"
+    return _xdg_config_home(environ) / "aspenfs"
+
+
+def _xdg_config_home(environ: Mapping[str, str]) -> Path:
+    return Path(environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"))
 
 
 def _xdg_state_home(environ: Mapping[str, str]) -> Path:

@@ -31,6 +31,12 @@ def mount_unit(mountpoint: str) -> str:
     return f"{instance(mountpoint)}.mount"
 
 
+def quoted(path: Path | str) -> str:
+    """Returns a path as one word of systemd.syntax(7)."""
+    escapes = {"\\": "\\\\", '"': '\\"', "%": "%%", "\n": "\\n"}
+    return '"' + "".join(escapes.get(character, character) for character in str(path)) + '"'
+
+
 def unit_states(configuration: Path) -> set[Path]:
     """Returns the state directories that the readable files in this directory name."""
     directories = set()

@@ -25,7 +25,7 @@ from pathlib import Path
 
 from aspenfs.limits import UNSEAL_MAJORITY_S
 from tools.harness.dispatch import ROOT
-from tools.stress_runs import production, reboots
+from tools.stress_runs import at_login, production, reboots
 from tools.stress_runs.container import BOOT_S, Container, add_root_arguments, prepare_root
 
 UNIT = "aspenfs@mnt-aspen.service"
@@ -548,7 +548,7 @@ STEPS: dict[str, Callable[[Container], None]] = {
         *(unit, binds, inner, writable, options, takeover, confined, watchdog, mistakes),
         *(habits, late_unit, fstab, minority, client, disasters, full_disk),
     )
-}
+} | {"at-login": at_login.check}
 
 
 ABOUT = {
