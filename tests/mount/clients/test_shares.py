@@ -5,6 +5,7 @@ All have the same uid on their laptops, as first users do. On the member, that u
 
 import json
 import re
+import shlex
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
@@ -185,6 +186,28 @@ def test_other_owners_keep_their_rights_and_get_no_strangers_name(team):
     assert team.does("kim", "stat -c %u team/others/{root,one,same}") == "0\n65530\n65530\n"
     for script in "echo k >> team/others/root", "cat team/others/same", "touch team/others/new":
         assert DENIED in team.says("kim", script), script
+
+
+@pytest.mark.parametrize("name", ["kim", "max"])
+def test_a_watcher_gets_the_changes_that_root_makes_on_a_member(team, name):
+    watching = """import json, os, pathlib, sys
+from tests.support.mount.watching import Watcher
+watcher = Watcher(pathlib.Path(sys.argv[1]), "d", uid=os.getuid())
+for line in sys.stdin:
+    print(watcher.until(*json.loads(line)), flush=True)"""
+    folder = f"team/watched-by-{name}"
+    team.node.sh(f"umask 022; mkdir -p files/{folder}/d")
+    with team.laptop.start(f"exec python -c {shlex.quote(watching)} {name}/{folder}") as watcher:
+        for script, events in (
+            (":", []),
+            ("echo 1 > f", ["CREATE d/f", "CLOSE_WRITE d/f"]),
+            ("echo 2 >> f", ["MODIFY d/f"]),
+            ("rm f", ["DELETE d/f"]),
+        ):
+            team.node.sh(f"umask 022; cd files/{folder}/d; {script}")
+            print(json.dumps(events), file=watcher.stdin)
+            answer = watcher.stdout.readline()
+            assert answer.startswith("["), answer + watcher.stdout.read()
 
 
 def test_an_existing_folder_is_surveyed_and_its_share_adopts_a_new_owner(team):
