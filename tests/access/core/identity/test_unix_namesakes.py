@@ -217,7 +217,7 @@ async def test_the_end_of_a_link_to_another_account_gives_no_role_of_the_namesak
     await at.change(readers=["kim"])
     entity = await at.entity("kim", (UNIX, "lee"), (at.accessor, "1"))
     link = (await at.core.opened().identities.get("entity", entity)).alias_in(UNIX)
-    with pytest.raises(errors.InvalidArgument, match="account kim .kim among the readers of r"):
+    with pytest.raises(errors.InvalidArgument, match=r"account kim .kim among the readers of r"):
         await at("delete", f"identity/entity-alias/id/{link.id}")
     await at.write(f"identity/entity/id/{entity}", name="kimberly")
     await at("delete", f"identity/entity-alias/id/{link.id}")
