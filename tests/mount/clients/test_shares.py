@@ -8,6 +8,7 @@ import re
 import shlex
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import datetime
 
 import pytest
 
@@ -178,6 +179,15 @@ def test_colleagues_with_one_uid_share_the_trash_and_undo_each_others_removal(te
     take_moment(team.node)
     restored = team.does("ann", "aspen files rollback team/site > /dev/null; stat -c %a team/site/d/key")
     assert restored.endswith("600\n")
+
+
+def test_a_rollback_gives_private_modes_back_after_a_wrong_chmod(team):
+    team.does("kim", "cp -a src team/opened")
+    moment = take_moment(team.node)
+    team.does("kim", "chmod -R 777 team/opened")
+    time = datetime.fromisoformat(moment.removeprefix("~").replace("-", ""))
+    team.does("ann", f"aspen files rollback team/opened --before {time.isoformat()}")
+    assert team.does("kim", "stat -c %a team/opened/{.,d/e,d/key,d/f}") == "700\n700\n600\n644\n"
 
 
 def test_other_owners_keep_their_rights_and_get_no_strangers_name(team):
