@@ -28,7 +28,7 @@ A removal is found in these steps:
 
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import cache
 from typing import Final, NamedTuple
 
@@ -36,11 +36,11 @@ from aspenfs.editor_names import Use, pattern_for
 from aspenfs.features.files.core import units
 from aspenfs.features.files.core.layout import Inode
 from aspenfs.features.files.core.trash.rows import TrashItem
+from aspenfs.features.files.core.trash.steps import Steps
 from aspenfs.limits import TRASH_PAUSE_S
 
 COMMAND_PAUSE_S: Final = 600  # `find` may search and `rm -i` may wait; longer, and a process id may be reused
 _REPEATS_MIN: Final = 3  # a name that its writer removes so often is a lock file, whatever it is called
-_ITEMS_A_STEP: Final = 1_000
 _NS_PER_S: Final = 10**9
 
 _JOURNAL_OR_LOCK: Final = re.compile(rb".*(-journal|-wal|-shm|\.lck|\.pid|\.lock)|lock", re.I | re.S)
@@ -64,8 +64,8 @@ class RestorableItem(NamedTuple):
 class Removals:
     """Selects what to restore among the trash items below one path. It may select a name more than once."""
 
-    def __init__(self, yield_to_loop: Callable[[], Awaitable[None]]) -> None:
-        self._yield_to_loop = yield_to_loop
+    def __init__(self, steps: Steps) -> None:
+        self._each = steps.each
         self._all: list[RestorableItem] = []
         self._repeats = Counter[tuple[int, int, bytes]]()  # by remover, directory and name
 
@@ -116,34 +116,58 @@ class Removals:
 
     async def since(self, since_ns: int) -> list[RestorableItem]:
         """Returns the items removed by any process since `since_ns`, without cleanup."""
-        return await self._without_cleanup(await self._where(lambda item: item.removed_ns >= since_ns))
+        recent = await self._where(self._all, lambda item: item.removed_ns >= since_ns)
+        return await self._without_cleanup(recent)
 
     async def last_item(self, directories: Collection[int]) -> TrashItem | None:
         """Returns an item of the last removal from these directories; None if programs only cleaned up."""
         candidates = []
+        accident_ns = 0  # of the last removal by somebody else than a writer
         async for entry in self._each(self._all):
-            if entry.parent not in directories:
+            if entry.parent not in directories or _is_journal_or_lock(entry.item) or self._is_cleanup(entry):
                 continue
-            if not _is_journal_or_lock(entry.item) and not self._is_cleanup(entry):
-                candidates.append(entry)
+            candidates.append(entry)
+            if not entry.item.remover.is_writer:
+                accident_ns = max(accident_ns, entry.item.removed_ns)
         # A program that goes on making and deleting files must not hide the accident before it. So a file
-        # does not count if it was made after the last removal by somebody else than a writer.
-        not_by_writers = (entry.item for entry in candidates if not entry.item.remover.is_writer)
-        accident_ns = max((item.removed_ns for item in not_by_writers), default=0)
-        items = (entry.item for entry in candidates if not 0 < accident_ns < entry.born_ns)
-        return max(items, key=lambda item: item.removed_ns, default=None)
+        # does not count if it was made after that.
+        last = None
+        async for entry in self._each(candidates):
+            if not 0 < accident_ns < entry.born_ns:
+                last = newer(entry.item, last)
+        return last
 
     async def around(self, last: TrashItem, existing: Collection[int]) -> list[RestorableItem]:
         """Returns all items of the removal of `last`. `existing` has the directories outside the trash."""
-        run = await self._where(lambda item: item.remover.id == last.remover.id)
-        run = await self._without_cleanup(_without_pause(run, last))
-        own_files = (entry for entry in run if entry.item.remover.is_writer)
-        made_ns = max((entry.born_ns for entry in own_files if entry.born_ns < last.removed_ns), default=0)
+        run = await self._where(self._all, lambda item: item.remover.id == last.remover.id)
+        run = await self._without_cleanup(await self._without_pause(run, last))
+        made_ns = 0
+        async for entry in self._each(run):
+            if entry.item.remover.is_writer and entry.born_ns < last.removed_ns:
+                made_ns = max(made_ns, entry.born_ns)
         # What a process deleted of its own files while it was still making others was part of its work.
-        run = [entry for entry in run if not entry.item.remover.is_writer or entry.item.removed_ns >= made_ns]
+        run = await self._where(run, lambda item: not item.remover.is_writer or item.removed_ns >= made_ns)
         if not last.remover.id:
-            run = _without_lone_locks(run, existing)
+            run = await self._without_lone_locks(run, existing)
         return run + await self._of_other_removers(run, last, existing)
+
+    async def doubtful(self, chosen: list[RestorableItem]) -> set[TrashItem]:
+        """Returns the items of unknown removers that a program may have deleted before the removal.
+
+        Those are journals, lock files, and items that were gone when the last of the others was made or
+        written.
+        """
+        worked_ns = 0
+        async for entry in self._each(chosen):
+            worked_ns = max(worked_ns, entry.born_ns)
+            if not entry.item.directory_row and entry.modified_ns < entry.item.removed_ns:
+                worked_ns = max(worked_ns, entry.modified_ns)
+        return {
+            entry.item
+            async for entry in self._each(chosen)
+            if not entry.item.remover.id
+            and (entry.item.removed_ns < worked_ns or _is_journal_or_lock(entry.item))
+        }
 
     async def _of_other_removers(
         self, run: list[RestorableItem], last: TrashItem, existing: Collection[int]
@@ -154,18 +178,24 @@ class Removals:
             remover = entry.item.remover
             if remover.id != last.remover.id and not remover.is_writer and entry.parent not in existing:
                 others.setdefault(remover.id, []).append(entry)
-        first = min((last, *(entry.item for entry in run)), key=lambda item: item.removed_ns)
-        if all(entry.item.directory_row for entry in run):  # as in `rm dir/*; rmdir dir`
-            before = [entry for items in others.values() for entry in _unless_only_locks(items)]
-            return _without_earlier_work(_without_pause(before, first, TRASH_PAUSE_S), first)
+        first = last
+        async for entry in self._each(run):
+            if entry.item.removed_ns < first.removed_ns:
+                first = entry.item
         related: list[RestorableItem] = []
+        files = await self._where(run, lambda item: not item.directory_row)
+        if not files:  # as in `rm dir/*; rmdir dir`
+            for items in others.values():
+                related += await self._unless_only_locks(items)
+            related = await self._without_pause(related, first, TRASH_PAUSE_S)
+            return await self._without_earlier_work(related, first)
         for items in others.values():
-            meanwhile = (
-                entry.item for entry in items if first.removed_ns < entry.item.removed_ns < last.removed_ns
+            meanwhile = await self._where(
+                items, lambda item: first.removed_ns < item.removed_ns < last.removed_ns
             )
-            if item := next(meanwhile, None):
-                related += _unless_only_locks(_without_earlier_work(_without_pause(items, item), first))
-                await self._yield_to_loop()
+            if meanwhile:
+                its_run = await self._without_pause(items, meanwhile[0].item)
+                related += await self._unless_only_locks(await self._without_earlier_work(its_run, first))
         return related
 
     def _is_cleanup(self, candidate: RestorableItem) -> bool:
@@ -180,7 +210,10 @@ class Removals:
         A write-ahead log is kept if its database was removed unchanged, because it may hold commits.
         """
         # The mtime of each file, under the name that its log would have.
-        modified_ns = {(entry.parent, entry.item.name + b"-wal"): entry.modified_ns for entry in candidates}
+        modified_ns = {
+            (entry.parent, entry.item.name + b"-wal"): entry.modified_ns
+            async for entry in self._each(candidates)
+        }
 
         def may_hold_commits(entry: RestorableItem) -> bool:
             database_ns = modified_ns.get((entry.parent, entry.item.name), 0)
@@ -192,27 +225,59 @@ class Removals:
             if not self._is_cleanup(entry) or may_hold_commits(entry)
         ]
 
-    async def _where(self, is_wanted: Callable[[TrashItem], bool]) -> list[RestorableItem]:
-        return [entry async for entry in self._each(self._all) if is_wanted(entry.item)]
+    async def _unless_only_locks(self, candidates: list[RestorableItem]) -> list[RestorableItem]:
+        """Returns the candidates, or none if all are journals or locks, as when a script's `rm` unlocks."""
+        others = await self._where(candidates, lambda item: not _is_journal_or_lock(item))
+        return candidates if others else []
 
-    async def _each(self, candidates: Iterable[RestorableItem]) -> AsyncIterator[RestorableItem]:
-        """Yields the candidates, and lets other tasks run in between."""
-        for count, candidate in enumerate(candidates, 1):
-            yield candidate
-            if count % _ITEMS_A_STEP == 0:
-                await self._yield_to_loop()
+    async def _without_earlier_work(
+        self, candidates: list[RestorableItem], first: TrashItem
+    ) -> list[RestorableItem]:
+        """Filters out what known programs deleted before a removal's `first` item, such as finished jobs."""
+        return await self._where(
+            candidates, lambda item: not _is_by_known_program(item) or item.removed_ns > first.removed_ns
+        )
+
+    async def _without_lone_locks(
+        self, candidates: list[RestorableItem], existing: Collection[int]
+    ) -> list[RestorableItem]:
+        """Filters out the journals and lock files of existing directories, for an unknown remover.
+
+        A journal stays if its database is among the candidates.
+        """
+        names = {(entry.parent, entry.item.name) async for entry in self._each(candidates)}
+        return [
+            entry
+            async for entry in self._each(candidates)
+            if entry.parent not in existing
+            or not _is_journal_or_lock(entry.item)
+            or (entry.parent, entry.item.name.rpartition(b"-")[0]) in names
+        ]
+
+    async def _without_pause(
+        self, candidates: list[RestorableItem], item: TrashItem, pause_s: int = 0
+    ) -> list[RestorableItem]:
+        """Returns the candidates that no pause longer than `pause_s` separates from the removal of `item`.
+
+        By default the pause depends on the item's remover.
+        """
+        pause_s = pause_s or (COMMAND_PAUSE_S if item.remover.is_command else TRASH_PAUSE_S)
+        seconds = {entry.item.removed_ns // _NS_PER_S async for entry in self._each(candidates)}
+        first = last = item.removed_ns // _NS_PER_S
+        while earlier := seconds.intersection(range(first - pause_s, first)):
+            first = min(earlier)
+        while later := seconds.intersection(range(last + 1, last + pause_s + 1)):
+            last = max(later)
+        return await self._where(candidates, lambda other: first <= other.removed_ns // _NS_PER_S <= last)
+
+    async def _where(
+        self, candidates: list[RestorableItem], is_wanted: Callable[[TrashItem], bool]
+    ) -> list[RestorableItem]:
+        return [entry async for entry in self._each(candidates) if is_wanted(entry.item)]
 
 
-def doubtful(chosen: Collection[RestorableItem]) -> set[TrashItem]:
-    """Returns the items of unknown removers that a program may have deleted before the removal.
-
-    Those are journals, lock files, and items that were gone when the last of the others was made or written.
-    """
-    files = (entry for entry in chosen if not entry.item.directory_row)
-    written = (entry.modified_ns for entry in files if entry.modified_ns < entry.item.removed_ns)
-    worked_ns = max((0, *written, *(entry.born_ns for entry in chosen)))
-    unknown = (entry.item for entry in chosen if not entry.item.remover.id)
-    return {item for item in unknown if item.removed_ns < worked_ns or _is_journal_or_lock(item)}
+def newer(item: TrashItem, other: TrashItem | None) -> TrashItem:
+    return item if other is None or item.removed_ns > other.removed_ns else other
 
 
 def _is_by_known_program(item: TrashItem) -> bool:
@@ -230,49 +295,3 @@ def _is_journal_or_lock(item: TrashItem) -> bool:
     if _EDITORS_LOCK.fullmatch(item.name):
         return True
     return bool(_JOURNAL_OR_LOCK.fullmatch(item.name)) and not _DEPENDENCY_LIST.fullmatch(item.name)
-
-
-def _unless_only_locks(candidates: list[RestorableItem]) -> list[RestorableItem]:
-    """Returns the candidates, or none if all are journals or locks, as when a script's `rm` unlocks."""
-    return [] if all(_is_journal_or_lock(entry.item) for entry in candidates) else candidates
-
-
-def _without_earlier_work(candidates: list[RestorableItem], first: TrashItem) -> list[RestorableItem]:
-    """Filters out what known programs deleted before the `first` item of a removal, such as finished jobs."""
-    return [
-        entry
-        for entry in candidates
-        if not _is_by_known_program(entry.item) or entry.item.removed_ns > first.removed_ns
-    ]
-
-
-def _without_lone_locks(candidates: list[RestorableItem], existing: Collection[int]) -> list[RestorableItem]:
-    """Filters out the journals and lock files of existing directories, for an unknown remover.
-
-    A journal stays if its database is among the candidates.
-    """
-    names = {(entry.parent, entry.item.name) for entry in candidates}
-    return [
-        entry
-        for entry in candidates
-        if entry.parent not in existing
-        or not _is_journal_or_lock(entry.item)
-        or (entry.parent, entry.item.name.rpartition(b"-")[0]) in names
-    ]
-
-
-def _without_pause(
-    candidates: list[RestorableItem], item: TrashItem, pause_s: int = 0
-) -> list[RestorableItem]:
-    """Returns the candidates that no pause longer than `pause_s` separates from the removal of `item`.
-
-    By default the pause depends on the item's remover.
-    """
-    pause_s = pause_s or (COMMAND_PAUSE_S if item.remover.is_command else TRASH_PAUSE_S)
-    seconds = {entry.item.removed_ns // _NS_PER_S for entry in candidates}
-    first = last = item.removed_ns // _NS_PER_S
-    while earlier := seconds.intersection(range(first - pause_s, first)):
-        first = min(earlier)
-    while later := seconds.intersection(range(last + 1, last + pause_s + 1)):
-        last = max(later)
-    return [entry for entry in candidates if first <= entry.item.removed_ns // _NS_PER_S <= last]

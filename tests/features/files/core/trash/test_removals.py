@@ -2,6 +2,7 @@
 
 import os
 import struct
+import sys
 
 import pytest
 import trio
@@ -9,6 +10,7 @@ import trio
 from aspenfs import errors
 from aspenfs.features.client_mounts.service.permissions import ExportUser
 from aspenfs.features.files.core import layout
+from aspenfs.features.files.core.trash import manager, steps
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.fuse.extra_requests import RawCaller
 from aspenfs.host.local_user import GROUP_OBJ, OTHER, USER_OBJ
@@ -336,3 +338,54 @@ async def test_no_repository_or_database_is_mixed_in_a_directory_that_was_made_a
     await site.make(*_GIT[2:-1])
     with pytest.raises(errors.AlreadyExists, match="newer repository"):
         await a.restore(b"p/g/packed-refs")
+
+
+async def _lines_of_longest_step(a: Admin, path: bytes) -> int:
+    """Restores a path, and returns the most lines of the trash's code that have run without a pause."""
+    lines = [0]  # of each step
+
+    async def yield_to_loop() -> None:
+        lines.append(0)
+
+    def trace(frame, event, argument):
+        if os.path.dirname(frame.f_code.co_filename) != os.path.dirname(steps.__file__):
+            return None
+        lines[-1] += 1
+        return trace
+
+    former_trace = sys.gettrace()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(steps, "_ITEMS_A_STEP", 4)
+        patch.setattr(manager, "ITEMS_A_STEP", 2)
+        patch.setattr(a.files.volume, "yield_to_loop", yield_to_loop)
+        sys.settrace(trace)
+        try:
+            await a.restore(path)
+        finally:
+            sys.settrace(former_trace)
+    return max(lines)
+
+
+@pytest.mark.parametrize(("removes_directory", "is_known"), [(True, True), (False, False)])
+def test_no_step_of_a_restore_grows_with_the_number_of_items(removes_directory: bool, is_known: bool) -> None:
+    async def main(hosts: Hosts) -> None:
+        a, _ = await admins(hosts, "alone")
+        [maker, *_] = await _programs(a)
+        longest = []
+        for count in (10, 100):
+            top = b"p/%d/" % count
+            files = [top + b"%d" % number for number in range(count)]
+            await maker.make(top, *files)
+            before = a.walk().keys()
+            if is_known:
+                await Command(a, count).remove(*files)
+            else:
+                for file in files:
+                    await a.unlink(file)
+            if removes_directory:
+                await Command(a, count + 1).remove(top)
+            longest.append(await _lines_of_longest_step(a, top.rstrip(b"/")))
+            assert a.walk().keys() == before
+        assert longest[1] < longest[0] + 100
+
+    run(main)
