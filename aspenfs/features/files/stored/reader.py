@@ -22,7 +22,7 @@ from aspenfs.stored.hidden_attributes import HIDDEN_XATTR, HiddenAttributes
 from aspenfs.stored.nodes import Node
 from aspenfs.stored.reader import Entry
 from aspenfs.vfs.permissions import SET_IDS
-from aspenfs.vfs.tree import Caller, OpenFile
+from aspenfs.vfs.tree import Attr, Caller, OpenFile
 
 KIND: Final = b"files"
 _LOST: Final = "`aspen check` has the details; take the file from another snapshot or a backup"
@@ -123,16 +123,31 @@ class OldFiles(FilesReader):
 
 
 class FileNode(Node):
+    """The tree keeps one for each inode that the kernel has, which after a walk is each file of a snapshot.
+
+    So it holds the inode's row packed, at a quarter of the size of the decoded row and its attributes.
+    """
+
     def __init__(self, files: OldFiles, ino: int) -> None:
         self.files = files
         self.ino = ino
         self.place = (files.rows.revision, KIND, ino)
-        self.inode = inode = files.inode(ino)
-        self.attr = to_attr(ino, inode)
+        inode = files.inode(ino)
+        self._row = layout.INODE.pack(*inode)
         self.birth_time_ns = inode.birth_time
-        if inode.rdev or (inode.mode & SET_IDS and not stat.S_ISDIR(inode.mode)):
-            self.attr = self.attr._replace(mode=inode.mode & ~SET_IDS, rdev=0)
         self._is_whole = False
+
+    @property
+    def inode(self) -> layout.Inode:
+        return layout.unpack_inode(self._row)
+
+    @property
+    def attr(self) -> Attr:  # type: ignore[override]  # only a node sets its own attributes
+        inode = self.inode
+        attr = to_attr(self.ino, inode)
+        if inode.rdev or (inode.mode & SET_IDS and not stat.S_ISDIR(inode.mode)):
+            return attr._replace(mode=inode.mode & ~SET_IDS, rdev=0)
+        return attr
 
     async def find(self, name: bytes, caller: Caller | None) -> Node:
         if not (ino := self.files.child(self.ino, name)):
