@@ -1,9 +1,13 @@
-"""The notes of `aspen access` that depend on other members."""
+"""The notes of `aspen access` that depend on other members, and what it keeps in memory."""
+
+from weakref import WeakSet
 
 from aspenfs.access.core.decision import UNRESTRICTED
+from aspenfs.access.core.policies import policy_store
 from aspenfs.access.core.system.status import NodeDescription
 from aspenfs.access.service.inquiry import Inquiry
 from aspenfs.access.service.rights.credentials import all_credentials
+from aspenfs.access.service.rights.ports import ResourceRights
 from aspenfs.access.service.rights.rpc import RightsMethods
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import run
@@ -35,6 +39,36 @@ def test_a_token_without_a_use_left_is_no_credential():
         made = (await secrets("update", "auth/token/create", {"num_uses": 2})).auth
         for is_listed in (True, False):
             await secrets("read", "auth/token/lookup-self", token=made["client_token"])
-            assert (made["accessor"] in str(await all_credentials(secrets.core, (), ()))) == is_listed
+            labels = [credential.label async for credential in all_credentials(secrets.core, (), ())]
+            assert (made["accessor"] in str(labels)) == is_listed
+
+    run(main)
+
+
+def test_who_keeps_the_merged_policies_of_few_credentials_at_a_time(monkeypatch):
+    monkeypatch.setattr(policy_store, "ACLS_KEPT", 4)
+    acls = WeakSet()
+    counts = []  # of the tokens' merged policies that are in memory, at each verdict on a token
+
+    class Judge(ResourceRights):
+        async def verdicts(self, credential, path):
+            if credential.kind == "token":
+                acls.add(credential.subject.acl)
+                counts.append(len(acls))
+            return ()
+
+    async def rights():
+        return UNRESTRICTED
+
+    async def main():
+        secrets = await Secrets().init()
+        for number in range(40):
+            await secrets("update", "auth/token/create", {"policies": [f"p{number}"]})
+        methods = RightsMethods(
+            secrets.core, lambda: [Judge()], lambda: {1: "n1"}, admits_users=True, mountpoint=str, peers=None
+        )
+        await methods.reports()["access.who"](Inquiry({"path": "secret/a"}, None, UNRESTRICTED, rights))
+        assert len(counts) >= 40
+        assert max(counts) < 10
 
     run(main)

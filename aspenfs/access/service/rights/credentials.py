@@ -1,6 +1,6 @@
 """Lists the credentials of a cluster, each resolved to its subject by the code that resolves real callers."""
 
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import AsyncIterator, Iterable, Sequence, Set
 from contextlib import suppress
 from typing import Final
 
@@ -30,7 +30,9 @@ async def known_users(core: AccessCore) -> set[str]:
     index = IdentityIndex(core.store)
     listed = await trio.to_thread.run_sync(getpwall)
     users = {str(uid) for uid in (core.owner, ID_MAX, *(entry.pw_uid for entry in listed))}
-    users.update(index.account_of(id_) or index.name_of(id_).lower() for id_ in index.below(ENTITY))
+    for id_ in index.below(ENTITY):
+        await trio.lowlevel.checkpoint()
+        users.add(index.account_of(id_) or index.name_of(id_).lower())
     for rule in await core.opened().users.all() if core.seal.is_open else ():
         users.add(f"@{rule.gid}" if rule.uid is None else str(rule.uid))
     return users
@@ -38,15 +40,17 @@ async def known_users(core: AccessCore) -> set[str]:
 
 async def all_credentials(
     core: AccessCore, hosts: Sequence[str], users: Iterable[str], scanned: ScannedTokens | None = None
-) -> list[Credential]:
-    """Returns the credentials of the cluster; on a sealed node only those of its local users.
+) -> AsyncIterator[Credential]:
+    """Yields the credentials of the cluster; on a sealed node only those of its local users.
 
     `hosts` are the members' names, and `users` are the names, uids or @gids of the local users to include.
+    Each credential has its merged policies, which are large, so a caller should keep only those it needs.
     """
-    credentials = await user_credentials(core, {core.host(), *hosts}, users)
-    credentials.append(Credential("anonymous", "anonymous", "no credential", core.stranger("")))
+    for credential in await user_credentials(core, {core.host(), *hosts}, users):
+        yield credential
+    yield Credential("anonymous", "anonymous", "no credential", core.stranger(""))
     if not core.seal.is_open:
-        return credentials
+        return
     opened = core.opened()
     entities = list[IdentitySubject]()
     for id_ in IdentityIndex(core.store).below(ENTITY):
@@ -57,15 +61,15 @@ async def all_credentials(
                 person = await opened.people.of_key(key.fingerprint)
                 known = CallerIdentity(name=key.fingerprint, entity=person.name, person=person)
                 label = f"SSH key {key.fingerprint} ({key.title})"
-                credentials.append(Credential(entity.name, "ssh-key", label, await core.subject_of(known)))
+                yield Credential(entity.name, "ssh-key", label, await core.subject_of(known))
     for mount in list((await opened.mounts.table()).values()):
         if mount.type in _ROLES:
-            credentials += await _of_logins(core, mount, entities)
+            async for credential in _of_logins(core, mount, entities):
+                yield credential
     async for stored, known in stored_tokens(core, scanned):
         token = stored.token
         if names.INTERNAL_POLICY not in token.policies and token.uses != SPENT:
-            credentials.append(await _of_token(core, token, known, token_label(token), token.display_name))
-    return credentials
+            yield await _of_token(core, token, known, token_label(token), token.display_name)
 
 
 def token_label(token: Token) -> str:
@@ -88,30 +92,24 @@ async def provider_groups(core: AccessCore) -> list[tuple[Credential, set[str]]]
     return stand_ins
 
 
-async def future_logins(core: AccessCore, present: Sequence[Credential]) -> list[Credential]:
-    """Returns a stand-in for each group or person that has shares, and none of the `present` credentials.
+async def future_logins(core: AccessCore, in_use: Set[str]) -> AsyncIterator[Credential]:
+    """Yields a stand-in for each group or person with a share whose policy no credential has `in_use`.
 
     Without it, no report would show such a share until somebody can use it. Raises Sealed.
     """
     opened = core.opened()
     rows = opened.identities
-    people = (credential.subject.identity.person for credential in present)
-    in_use = {policy for person in people if not person.is_disabled for policy in person.policies}
-    stand_ins = []
     for kind in (GROUP, ENTITY):
         for id_ in rows.index.below(kind):
             await trio.lowlevel.checkpoint()
             holder = await rows.get(kind, id_)
-            if holder is None or in_use.issuperset(holder.grants):
+            if holder is None or all(policy in in_use for policy in holder.grants):
                 continue
             if kind == GROUP:
-                stand_ins.append(await group_member(core, id_, holder.listed_name, "a member's future login"))
+                yield await group_member(core, id_, holder.listed_name, "a member's future login")
             elif not holder.aliases:
                 known = CallerIdentity(name="", person=await opened.people.named(holder.name))
-                stand_ins.append(
-                    Credential(holder.name, "login", "a future login", await core.subject_of(known))
-                )
-    return stand_ins
+                yield Credential(holder.name, "login", "a future login", await core.subject_of(known))
 
 
 async def group_member(core: AccessCore, id_: str, name: str, label: str) -> Credential:
@@ -135,11 +133,10 @@ async def _of_token(
 
 async def _of_logins(
     core: AccessCore, mount: EngineMount, entities: Sequence[IdentitySubject]
-) -> list[Credential]:
-    """Returns the tokens that logins at an auth method would get."""
+) -> AsyncIterator[Credential]:
+    """Yields the tokens that logins at an auth method would get."""
     engine = core.opened().mounts.engine(mount)
     folder = _ROLES[mount.type]
-    credentials = list[Credential]()
     is_shared = mount.type in SHARED_ROLES
     # The ids of the entities that have logged in here: by their last role if many share one, else by alias.
     by_role: dict[str, list[str]] = {}
@@ -154,7 +151,8 @@ async def _of_logins(
             return (await engine.handle(SecretsRequest(operation, path))).data or {}
         return {}
 
-    async def add(path: str, role: JSON, entity: str, unnamed: str, name: str = "") -> None:
+    async def login(path: str, role: JSON, entity: str, unnamed: str, name: str = "") -> Credential:
+        await trio.lowlevel.checkpoint()  # thousands may share one role
         token = Token(
             accessor="",
             policies=names.policies(
@@ -168,7 +166,7 @@ async def _of_logins(
             cidrs=role.get("token_bound_cidrs") or (),
         )
         known = await core.opened().tokens.identity_of(token)
-        credentials.append(await _of_token(core, token, known, f"login {mount.path}/{path}", unnamed))
+        return await _of_token(core, token, known, f"login {mount.path}/{path}", unnamed)
 
     for name in (await ask(SecretsOperation.LIST, folder)).get("keys", ()):
         path = f"{folder}/{name}"
@@ -182,12 +180,11 @@ async def _of_logins(
         if is_shared or not ids:
             ids = [*ids, ""]  # somebody who has no entity yet can log in with this role
         for id_ in ids:
-            await add(path, role, id_, f"{mount.path.removeprefix('auth/')}:{name}", role_entity)
+            yield await login(path, role, id_, f"{mount.path.removeprefix('auth/')}:{name}", role_entity)
     if is_shared:
         for ids in by_role.values():  # the entities whose role is not known
             for id_ in ids:
-                await add("", {}, id_, "")
-    return credentials
+                yield await login("", {}, id_, "")
 
 
 async def user_credentials(core: AccessCore, hosts: Set[str], named: Iterable[str]) -> list[Credential]:

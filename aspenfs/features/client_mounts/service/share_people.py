@@ -82,7 +82,7 @@ async def described(core: AccessCore, shares: Sequence[Export], exports: Sequenc
         lines += await _lines(core, subject)
         holders += ((policy, CallerIdentity(name="")) for policy in subject.policies)
     administrators = set[str]()
-    for credential in await all_credentials(core, (), ()):
+    async for credential in all_credentials(core, (), ()):
         identity = credential.subject.identity
         if credential.gives_token and not identity.person.is_disabled:
             policies = {*identity.policies, *identity.person.policies}
