@@ -5,8 +5,9 @@ direction by half of each of --delays. Round trips are the time that a delay add
 `fleet` has three members, whose sessions each read a key and a secret every second, as `cat` would.
 `warm` counts the calls of real clients with warm caches, and runs that fleet: with each release that has
 clients, with this code, and with `--cached-reads`. It takes one round.
-`jobs` runs `python3 -m venv` and `git clone` on a client of --nodes members, with the last release and
-with this code, and on the local disk. The clone has the thousand files of aspenfs/features.
+`jobs` runs `tar x`, `git clone`, `rsync -a`, `npm ci`, `cp -r` and `rm -r` with --files files, over a round
+trip of 20 ms: on a client of the last release, on one of this code, and on sshfs if that is installed. For
+each file it counts the calls that the client waits for, and the commits that its member waits for.
 """
 
 import argparse
@@ -17,7 +18,6 @@ import random
 import shutil
 import statistics
 import subprocess
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable
@@ -28,7 +28,7 @@ from typing import Any
 
 import trio
 
-from aspenfs.cluster.peers import addresses, frames
+from aspenfs.cluster.peers import frames
 from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.daemon.cache_expiry import TICK_S
 from aspenfs.features.client_mounts.core import credentials
@@ -40,8 +40,9 @@ from tests.support.mount import releases
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.mounting import ROOT
-from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
+from tools.benchmarks.client_parts.jobs import jobs
+from tools.benchmarks.client_parts.relay import delayed, in_process
 from tools.benchmarks.cpu import keeper_of
 from tools.harness.figures import (
     cpu_s,
@@ -55,62 +56,13 @@ from tools.harness.figures import (
 )
 from tools.harness.fixtures import DEADLINE_S, connect, new_cluster
 
-QUICK = "--rounds 1 --seconds 0.2 --mib 4 --delays 2 --sessions 6"
+QUICK = "--rounds 1 --seconds 0.2 --mib 4 --delays 2 --sessions 6 --files 12"
 MIB = bytes(range(256)) * 4096
 FILES = 100  # of the small ones, which are also what is listed
 FLEET = "kv/app:ro", "secrets/secret/fleet:ro"
 
 
-def in_process(stack: ExitStack, work: Callable[..., object], *arguments: object) -> int:
-    process = multiprocessing.get_context("fork").Process(target=trio.run, args=(work, *arguments))
-    process.start()
-    stack.callback(process.join)
-    stack.callback(process.kill)
-    return process.pid
-
-
 # --- mounts ---
-
-
-async def relay(port: int, target: str, delay_s: float) -> None:
-    """Passes connections on. It delays their bytes, and does not limit how many are under way."""
-
-    async def one_way(source: trio.SocketStream, sink: trio.SocketStream, scope: trio.CancelScope) -> None:
-        sending, waiting = trio.open_memory_channel(4096)
-
-        async def write() -> None:
-            async for due_s, data in waiting:
-                # The loop's timers count whole milliseconds, so the last one is slept in a finer way.
-                await trio.sleep_until(due_s - 0.001)
-                time.sleep(max(0, due_s - trio.current_time()))  # noqa: ASYNC251
-                await sink.send_all(data)
-            scope.cancel()
-
-        async with trio.open_nursery() as nursery, sending:
-            nursery.start_soon(write)
-            while data := await source.receive_some(1 << 20):
-                await sending.send((trio.current_time() + delay_s / 2, data))
-
-    async def serve(near: trio.SocketStream) -> None:
-        try:
-            async with (
-                near,
-                await trio.open_tcp_stream(*addresses.parse(target)[:2]) as far,
-                trio.open_nursery() as nursery,
-            ):
-                nursery.start_soon(one_way, near, far, nursery.cancel_scope)
-                nursery.start_soon(one_way, far, near, nursery.cancel_scope)
-        except* trio.BrokenResourceError, OSError:
-            pass  # an end has gone
-
-    await trio.serve_tcp(serve, port, host="127.0.0.1")
-
-
-def delayed(stack: ExitStack, target: str, delay_ms: float) -> str:
-    if not delay_ms:
-        return target
-    in_process(stack, relay, port := free_port(), target, delay_ms / 1000)
-    return f"127.0.0.1:{port}"
 
 
 def rate(seconds: float, work: Callable[[int], object]) -> float:
@@ -438,65 +390,6 @@ def warm(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]
     return {"warm": rows}
 
 
-# --- jobs ---
-
-
-def job_place(stack: ExitStack, source: Path, nodes: int) -> tuple[ClientHost, list[Node]]:
-    """Returns a default client, and its members with the options of `aspen setup`."""
-    cluster = new_cluster(nodes, source=source, stack=stack)
-    for member in cluster:
-        member.options = "acl,inotify"
-    open_secrets(cluster.start())
-    host = stack.enter_context(closing(ClientHost(1, cluster.network, deadline_s=DEADLINE_S)))
-    host.environment["PYTHONPATH"] = str(source)
-    return host.attach(make_export(cluster[1], "jobs", "files")), list(cluster)
-
-
-def job_on_client(command: list[str], host: ClientHost, members: list[Node], name: str) -> dict[str, float]:
-    def counters() -> dict[str, float]:
-        of_members = cpu_s(*(member.pid for member in members))
-        return {
-            "client's CPU s": cpu_s(host.pid),
-            "members' CPU s": of_members,
-            "calls": host.figure("calls_total"),
-        }
-
-    before = counters()
-    seconds = seconds_of(partial(subprocess.run, [*command, host.mountpoint / "files" / name], check=True))
-    return {"s": seconds} | {counter: value - before[counter] for counter, value in counters().items()}
-
-
-def jobs(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]]]:
-    rows = new_samples()
-    with ExitStack() as stack:
-        disk = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        shutil.copytree(
-            ROOT / "aspenfs/features", disk / "origin", ignore=shutil.ignore_patterns("__pycache__")
-        )
-        for words in ("init -q", "add .", "commit -qm first", "gc -q"):
-            git(disk / "origin", *words.split())
-        commands = {
-            "venv": ["/usr/bin/python3", "-m", "venv"],
-            "clone": ["git", "clone", "-q", f"file://{disk}/origin"],
-        }
-        release = stack.enter_context(closing(releases.PREVIOUS()))
-        last = release.name
-        sources = {last: release.path, "now": ROOT}
-        places = {name: job_place(stack, source, arguments.nodes) for name, source in sources.items()}
-        for number, place in interleaved(["disk", *places], arguments.rounds):
-            for job, command in commands.items():
-                name = f"{job}{number}"
-                if place == "disk":
-                    figures = {"s": seconds_of(partial(subprocess.run, [*command, disk / name], check=True))}
-                else:
-                    figures = job_on_client(command, *places[place], name)
-                for figure, value in figures.items():
-                    rows[f"{job}, {figure}"][place].append(value)
-    for row in rows.values():
-        row[f"to {last}"] = median_ratio(row["now"], row[last])
-    return {"jobs": rows}
-
-
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--only", choices=["mounts", "fleet", "warm", "jobs"])
     parser.add_argument("--rounds", type=int, default=5)
@@ -509,6 +402,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--sessions", type=int, default=200, help="it also runs a tenth of them")
     parser.add_argument("--nodes", type=int, default=3, help="of the jobs' cluster")
+    parser.add_argument("--files", type=int, default=120, help="of each job")
 
 
 def run(arguments: argparse.Namespace) -> None:
