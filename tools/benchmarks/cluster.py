@@ -4,6 +4,9 @@
 
 It starts a node alone, a cluster with wsync, a cluster with nowsync, and each PEER, all on this machine. The
 workloads *_2hosts run on both followers, and *_leader on a follower and the leader.
+
+With wsync, close and rename wait for the disks of a quorum, whereas GlusterFS syncs nothing then. The
+workloads *_fsync compare like with like: their program calls fsync on every file system.
 """
 
 import argparse

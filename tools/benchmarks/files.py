@@ -18,6 +18,7 @@ import subprocess
 import sys
 import tarfile
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
@@ -93,6 +94,14 @@ def create_file(path, sync=False, flags=CREATE):
             os.fsync(fd)
     finally:
         os.close(fd)  # one that Ctrl-C left open would keep the mount busy
+
+
+def sync_path(path: str) -> None:
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
 
 
 def read_file(path):
@@ -258,6 +267,18 @@ def rename(t, n):
     yield t.loop(paths, lambda p: os.rename(p, p + "~"))
 
 
+@workload(60, "rename, and open fsync close of the directory")
+def rename_fsync(t: Target, n: int) -> Iterator[int | None]:
+    paths = t.files(n)
+
+    def rename_and_sync(path: str) -> None:
+        os.rename(path, path + "~")
+        sync_path(os.path.dirname(path))
+
+    yield
+    yield t.loop(paths, rename_and_sync)
+
+
 @workload(100, "unlink")
 def unlink(t, n):
     paths = t.files(n)
@@ -365,16 +386,32 @@ def make_tree(at, files):
             f.write(b"line %d\n" % i * (20 + i % 300))
 
 
-@workload(1000, "per file of `tar x`: open write utimensat fchmod fchown close, 0.1 mkdir")
-def tar_x(t, n):
-    d = t.fresh()
+def source_tar(n: int) -> str:
     tar = os.path.join(sources(), f"tree{n}.tar")
     if not os.path.exists(tar):
         make_tree(os.path.join(sources(), f"tree{n}"), n)
         with tarfile.open(tar, "w") as f:
             f.add(os.path.join(sources(), f"tree{n}"), "tree")
+    return tar
+
+
+@workload(1000, "per file of `tar x`: open write utimensat fchmod fchown close, 0.1 mkdir")
+def tar_x(t, n):
+    tar, d = source_tar(n), t.fresh()
     yield
     execute("tar", "xf", tar, "-C", d)
+    yield n
+
+
+@workload(1000, "as tar_x, and then 1.1 (open fsync close), for each file and directory")
+def tar_x_fsync(t: Target, n: int) -> Iterator[int | None]:
+    tar, d = source_tar(n), t.fresh()
+    yield
+    execute("tar", "xf", tar, "-C", d)
+    for directory, _, names in os.walk(d):
+        for name in names:
+            sync_path(os.path.join(directory, name))
+        sync_path(directory)
     yield n
 
 
