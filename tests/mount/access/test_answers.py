@@ -19,7 +19,7 @@ from aspenfs import errors
 from aspenfs.cli.aspen import aspen as aspen_command
 from tests.mount.access import entrances
 from tests.mount.access.entrances import REFS, acting_as, file, request, succeeds, users_socket
-from tests.mount.access.sites import AREAS, Person, Site
+from tests.mount.access.sites import Person, Site
 from tests.support.control.calling import REFUSED, Aspen
 from tests.support.mount.bare_client import BareClient
 from tests.support.secrets.people import rule
@@ -574,8 +574,18 @@ TRIES = [
     ("read", "exports/e", "token", mounted),
 ]
 LABELS = {"user": "uid ", "token": "(userpass-", "personal": "(personal)", "ssh-key": "SSH key"}
+# The seeds below were chosen for their draws from exactly these.
 RULE_PATHS = (
-    *AREAS,
+    "secret/*",
+    "forge*",
+    "topics/*",
+    "keys/*",
+    "events/*",
+    "exports/*",
+    "identity/*",
+    "sys/metrics",
+    "sys/access",
+    "sys/audit-records",
     "secret/data/app",
     "secret/+/a/*",
     "forge/app",
