@@ -95,6 +95,8 @@ def shared():
         team.attach("max", "team")
         team.wait_until("kim", "aspen attach ~/team --export team", "is mounted")
         team.does("kim", "mkdir -p src/d/e; echo 1 | tee src/d/f src/d/key; chmod go= src src/d/e src/d/key")
+        # rsync leaves a time alone that has the right second, and its chmod then counts as no copy's.
+        team.does("kim", "touch -d yesterday src")
         yield team
 
 
