@@ -327,7 +327,10 @@ def change_of_release(host: Host) -> None:
         assert host.build_of() == host.build_of(ANNS_STATE) == host.current() != before
         assert "hunter2" in host.sh("cat /mnt/aspen/secrets/secret/db")
     assert host.sh("readlink /proc/$(cat /var/lib/aspenfs/daemon.pid)/exe") == f"{host.current()}/bin/python"
-    host.sh("[ -e $(readlink /proc/$(cat /var/lib/aspenfs/keeper.pid)/exe) ]")  # it stays in its build
+    # The keeper's build stays. Its /proc/PID/exe says "deleted", since the way back has unpacked it again.
+    keepers_python = host.sh("cat /proc/$(cat /var/lib/aspenfs/keeper.pid)/cmdline").partition("\0")[0]
+    assert history.PREVIOUS in keepers_python
+    host.sh(f"[ -x {keepers_python} ]")
     host.crash("/var/lib/aspenfs")
     assert host.build_of() == host.current()
     assert host.box.show(UNIT, "InvocationID") == invocation
