@@ -455,8 +455,7 @@ def test_the_trail_records_what_a_page_has_shown(team):
 
 
 def test_signing_in_again_ends_the_former_session(team):
-    team.write("sys/auth/userpass", type="userpass")
-    team.write("auth/userpass/users/twice", password="a long password")
+    team.mount.aspen("account", "add", "twice", "--password-file", "-", stdin=b"a long password")
     person, thief = Visitor(team.url), Visitor(team.url)
     for _ in range(2):
         thief.cookies = person.cookies.copy()
