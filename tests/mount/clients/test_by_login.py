@@ -280,7 +280,7 @@ def test_each_end_of_a_login_ends_the_mount_until_the_next_one(team):
         for end, revive in (
             (log_in_again_and_out, lambda: team.log_in("ann")),
             (identity("disable"), identity("enable")),
-            (identity("until", "1s"), without_end_date),
+            (identity("until", "8s"), without_end_date),  # it must still lie ahead when the node gets it
         ):
             assert run(read_open_file) == "plan"
             end()
