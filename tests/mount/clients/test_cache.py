@@ -1,8 +1,11 @@
 """What a client answers from its cache: names and attributes, `--cached-reads` and `--outage-reads`."""
 
 import fcntl
+import itertools
 import json
 import os
+import shutil
+import subprocess
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -20,6 +23,7 @@ from tests.support.waiting import DEADLINE_S, wait_for
 SMALL_LOG = True
 pytestmark = pytest.mark.mount
 PATHS = "files/rw", "files/ro:ro", "kv/app:ro", "secrets/secret/app:ro"
+EXCLUSIVE = os.O_CREAT | os.O_EXCL
 READ = "files/ro/d/f", "kv/app/key", "secrets/secret/app/db"
 
 
@@ -115,6 +119,46 @@ def test_eexist_never_comes_from_the_cache(member: Node, client: ClientHost, mak
     with pytest.raises(FileExistsError):
         make(path)
     assert client.figure("calls_total") > before
+
+
+@pytest.fixture
+def open_in_new(client: ClientHost) -> Iterator[Callable[[str, int], None]]:
+    """Opens a name in `files/rw/new`, which the client has just made. It stays open, as a close is a call."""
+    directory = client.mountpoint / "files/rw/new"
+    directory.mkdir()
+    opened = [os.open(directory, os.O_PATH)]
+    yield lambda name, flags: opened.append(os.open(name, flags, dir_fd=opened[0]))
+    for descriptor in opened:
+        os.close(descriptor)
+    shutil.rmtree(directory)
+
+
+@pytest.mark.needs("mounts")  # CAP_SYS_ADMIN also shows the stacks of callers
+def test_o_excl_in_a_new_directory_takes_one_call(client: ClientHost, open_in_new: Callable) -> None:
+    names = map(str, itertools.count())
+    wait_calls(client, lambda: open_in_new(next(names), EXCLUSIVE), 1)
+
+
+@pytest.mark.parametrize(("name", "flags"), [("absent", os.O_RDONLY), ("absent/absent", EXCLUSIVE)])
+def test_enoent_in_a_new_directory_never_comes_from_the_cache(
+    client: ClientHost, open_in_new: Callable, name: str, flags: int
+) -> None:
+    for _ in range(10):
+        wait_calls(client, partial(pytest.raises, FileNotFoundError, open_in_new, name, flags), 1)
+
+
+@pytest.mark.needs("mounts")
+def test_o_excl_on_a_read_only_mount_gives_eexist_for_the_clients_own_file(
+    client: ClientHost, open_in_new: Callable
+) -> None:
+    client.sh("touch files/rw/new/own")
+    remount = "mount", "-i", str(client.mountpoint), "-o"
+    subprocess.run([*remount, "remount,ro"], check=True)  # the kernel also forgets the file's name
+    try:
+        with pytest.raises(FileExistsError):
+            open_in_new("own", EXCLUSIVE)
+    finally:
+        subprocess.run([*remount, "remount,rw"], check=True)
 
 
 def test_cached_reads_take_no_call_and_follow_each_change(member: Node, client: ClientHost) -> None:

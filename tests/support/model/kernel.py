@@ -37,6 +37,7 @@ class Thread(Protocol):
     shown_pid: int
     uid: int
     asked_s: float | None
+    is_about_to_create: bool  # it is in the LOOKUP of fuse_atomic_open, with O_EXCL
     directory: tuple[str, Dentry] | None  # its working directory, at which the paths with that prefix begin
 
 
@@ -451,7 +452,11 @@ class Kernel:
                             await self._permit(thread, parent.inode, os.W_OK | os.X_OK)
                         except OSError as failure:
                             refusal = failure
-                        dentry = dentry or await self._look_up(walk, parent, name)
+                        thread.is_about_to_create = is_exclusive
+                        try:
+                            dentry = dentry or await self._look_up(walk, parent, name)
+                        finally:
+                            thread.is_about_to_create = False
                     if dentry.inode is None:
                         if refusal is not None:
                             raise refusal

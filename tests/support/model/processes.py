@@ -53,7 +53,7 @@ def _system_call(method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitab
 class Process:
     """A process with one thread. Its methods are system calls."""
 
-    is_exiting = is_killed = False
+    is_exiting = is_killed = is_about_to_create = False
     call: tuple[str, tuple[Any, ...]] = "", ()
     asked_s: float | None = None
     directory: tuple[str, Dentry] | None = None
@@ -271,6 +271,10 @@ class ModelCallers(callers.Callers):
             return None
         name, arguments = found.call
         return name in _LOOKING_CALLS and not (arguments[1:] and arguments[1] & os.O_EXCL)
+
+    def is_about_to_create(self, thread: int) -> bool | None:
+        found = self._find(thread)
+        return None if found is None or found.visibility != VISIBLE else found.is_about_to_create
 
     def is_renaming(self, thread: int) -> bool | None:
         found = self._find(thread)

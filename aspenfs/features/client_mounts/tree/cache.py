@@ -7,7 +7,8 @@ names and attributes. The export decides about the rest. All of it is in memory.
 Without `--cached-reads`, a LOOKUP is answered from the cache only if the kernel could have had the name
 itself, so that the open which follows has it checked. That excludes absent names, symbolic links and repeated
 walks. Below a writable path it also excludes the last name of mkdir(2), O_EXCL and their like, whose EEXIST
-must be current; only `/proc/PID` tells them apart.
+must be current; only `/proc/PID` tells them apart. A name is called absent without a call only if a CREATE
+with O_EXCL follows (`RemoteTree._leaves_to_create`).
 """
 
 import math
