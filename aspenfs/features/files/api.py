@@ -153,6 +153,13 @@ def has_lost_change(file: OpenFile) -> bool:
     return isinstance(file, OpenInode) and file.gate.find_error(file.ino, file.errors_seen) is not None
 
 
+async def check_earlier_writes(file: OpenFile) -> None:
+    """Flushes the buffered writes of a file. Raises the error of one that has failed after its return."""
+    assert isinstance(file, OpenInode)
+    await file.gate.enter(file.ino)
+    file.raise_late_error()
+
+
 def allow_reserve(file: OpenFile, is_allowed: bool) -> None:
     """Sets whether writes through an open file may use the cache's reserve.
 

@@ -333,9 +333,11 @@ def test_a_kill_loses_no_creation_truncation_or_write_that_has_returned(scene: S
     )
     scene.cut_from_majority()  # so it commits none of the writes
     caller.prepare("[write(f, b'%d' % n) for n in range(3) for f in (message, log, made)]")
+    caller.prepare("write(made, b'3') and fchmod(made, 0o640)")
     scene.kill()
     assert caller("close(message)", "close(log)", "fsync(top)", "close(made)") == "ok ok ok ok"
-    assert scene.other.sh("cd files; grep -h '' message log made").split() == ["012", "old012", "012"]
+    assert scene.other.sh("cd files; grep -h '' message log made").split() == ["012", "old012", "0123"]
+    assert scene.other.sh("stat -c %a files/made") == "640\n"
 
 
 @long_only

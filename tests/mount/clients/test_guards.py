@@ -423,6 +423,7 @@ def test_each_call_checks_the_type_of_its_inode_and_the_mode_of_its_handle(
         for handle in (reader, neither, 999):
             calls += [(name, handle, 0, b"x", False) for name in ("write", "write_behind")]
             calls += [("check_write", handle), ("resize_draft", handle, 0)]
+            calls += [("setattr_behind", handle, (None,) * 7)]
             calls += [("store", handle, 0, (), (None,) * 7, None), ("check_attributes", handle, (None,) * 7)]
             calls += [("allocate", handle, 0, 0, 99), ("copy", reader, 0, handle, 9, 1)]
         calls += [

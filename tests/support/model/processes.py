@@ -280,6 +280,10 @@ class ModelCallers(callers.Callers):
         found = self._find(thread)
         return None if found is None or found.visibility != VISIBLE else found.call[0] == "rename"
 
+    def is_changing_owner(self, thread: int) -> bool | None:
+        found = self._find(thread)
+        return None if found is None or found.visibility != VISIBLE else found.call[0] == "fchown"
+
     def current_call(self, thread: int) -> str | None:
         found = self._find(thread)
         return None if found is None or found.visibility != VISIBLE else found.call[0]

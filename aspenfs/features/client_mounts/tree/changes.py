@@ -6,9 +6,12 @@ from typing import Any, Final
 from aspenfs.vfs.values.files import O_DRAFT
 
 WRITES: Final = frozenset({"write", "write_behind"})
+# A client keeps these changes of files/ until their commit, and replays those that a member has lost.
+REPLAYED: Final = WRITES | {"setattr_behind"}
+BEHIND: Final = frozenset({"write_behind", "setattr_behind"})  # their system calls do not wait for the answer
 # The callers of `WITH_INODE` need the first entry of the answer. `_CHANGES` has the other changes.
 WITH_INODE: Final = frozenset({"open", "create", "mknod", "mkdir", "symlink", "link", "setattr"})
-_OF_HANDLES: Final = WRITES.union(("allocate", "copy", "store", "resize_draft"))
+_OF_HANDLES: Final = REPLAYED.union(("allocate", "copy", "store", "resize_draft"))
 _CHANGES: Final = _OF_HANDLES.union(("unlink", "rmdir", "rename", "setxattr", "removexattr"))
 
 
@@ -22,5 +25,10 @@ def is_change(name: str, arguments: Any) -> bool:
 
 
 def changed_handle(name: str, arguments: Any) -> int:
-    """Returns the handle whose bytes a call changes, or -1."""
+    """Returns the handle through which a call changes its file, or -1."""
     return int(arguments.handle) if name in _OF_HANDLES else -1
+
+
+def written_bytes(name: str, arguments: Any) -> int:
+    """Returns the length of a call's data, which only a write has."""
+    return len(arguments.data) if name in WRITES else 0

@@ -1,4 +1,5 @@
-"""A client's copy of its writes to one file, until a member has confirmed their commit.
+"""A client's copy of its writes to one file, until a member has confirmed their commit. The changes of
+attributes that it has sent behind count as writes without bytes.
 
 Without a table of slots, the client also records the states in which those writes may have left the file
 (`receipts.py`). A state is named by the file's ctime. An unrecorded state is another host's work, and no
@@ -8,6 +9,7 @@ write is replayed over it.
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from aspenfs.features.client_mounts.tree.changes import WRITES, written_bytes
 from aspenfs.features.client_mounts.tree.link import RemoteCall
 from aspenfs.vfs.locks.check import LOCK_CHECK, LockCheck
 from aspenfs.vfs.writes import UnsavedWrite
@@ -46,13 +48,13 @@ class KeptWrites:
     def add(self, call: RemoteCall) -> None:
         """Keeps the write that the current task has just started."""
         self._checks[call.order] = LOCK_CHECK.get()
-        data = call.arguments.data
-        appends = call.arguments.appends
+        size = written_bytes(call.name, call.arguments)
+        appends = _appends(call)
         self.calls[call.order] = call, self._appended
         if appends:
-            self._appended += len(data)
+            self._appended += size
         self._only_appends &= appends
-        self._count(len(data) + _CALL_BYTES)
+        self._count(size + _CALL_BYTES)
 
     def drop(self, order: int, *, has_landed: bool) -> None:
         """Frees the copy of the change `order`, if there is one, and records that it cannot be repeated."""
@@ -60,7 +62,8 @@ class KeptWrites:
         self._only_appends &= has_landed
         if order in self.calls:
             del self._checks[order]
-            self._count(-len(self.calls.pop(order)[0].arguments.data) - _CALL_BYTES)
+            call, _ = self.calls.pop(order)
+            self._count(-written_bytes(call.name, call.arguments) - _CALL_BYTES)
 
     def as_unsaved(self, call: RemoteCall) -> UnsavedWrite:
         offset = None if call.arguments.appends else call.arguments.offset
@@ -98,9 +101,13 @@ class KeptWrites:
         later = [write for order, write in self.calls.items() if order >= state.order]
         if not state.is_exact and later and later[0][0].order < self._last_dropped:
             return None  # they would undo that change
-        if state.is_exact or not any(call.arguments.appends for call, _ in later):  # these may land twice
+        if state.is_exact or not any(_appends(call) for call, _ in later):  # these may land twice
             return [call for call, _ in later]
         landed = size - state.base
         if not self._only_appends or landed not in (self._appended, *(before for _, before in later)):
             return None
         return [call for call, before in later if before >= landed]
+
+
+def _appends(call: RemoteCall) -> bool:
+    return call.name in WRITES and call.arguments.appends

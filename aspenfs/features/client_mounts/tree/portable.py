@@ -28,7 +28,7 @@ _WIRE_FLAGS: Final = {
 # The module `os` if this architecture's flags differ from those on the wire, and else None.
 HOST: Final = os if any(getattr(os, name) != bits for name, bits in _WIRE_FLAGS.items()) else None
 _WITH_FLAGS: Final = frozenset({"open", "reopen", "create", "restore_draft"})
-_WITH_TIMES: Final = frozenset({"setattr", "check_attributes", "store"})
+_WITH_TIMES: Final = frozenset({"setattr", "setattr_behind", "check_attributes", "store"})
 
 
 def encode(name: str, arguments: Any, host: object = HOST) -> Any:

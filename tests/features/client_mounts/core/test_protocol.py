@@ -27,7 +27,7 @@ CALLS = {
     **dict.fromkeys(("lock", "wait_for_lock", "unlock", "test_lock"), (1, LOCK)),
     **dict.fromkeys(("flush", "release", "discard", "load", "check_write"), (1,)),
     "store": (1, 2, ((0, b"x"),), (0o644, 1, 1, 1, 1, 1, 1), 5),
-    "check_attributes": (1, (0o644, 1, 1, 1, 1, 1, 1)),
+    **dict.fromkeys(("check_attributes", "setattr_behind"), (1, (0o644, 1, 1, 1, 1, 1, 1))),
     **dict.fromkeys(("read", "seek"), (1, 0, 3)),
     **dict.fromkeys(("sync", "detach"), ()),
     "lookup_all": (INODE, (NAME, NAME)),
