@@ -107,7 +107,6 @@ class Notifier:
         self._invalidate_inode = invalidate_inode
         self._invalidate_entry = invalidate_entry
         self._expiring = expiring
-        self.can_expire_names = expiry.is_supported()
         # This lock is held for a few dictionary operations only, never across a call to the kernel.
         self._changed = threading.Condition(threading.Lock())
         # Maps a queued inode to whether its pages must go too. An entry goes when a thread takes it, or when

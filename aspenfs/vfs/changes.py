@@ -13,7 +13,6 @@ from aspenfs import errors
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.fronts import Front
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
-from aspenfs.vfs.kernel.user_folders import UserFolders
 from aspenfs.vfs.paths.tracker import PathTracker
 from aspenfs.vfs.tree import (
     Invalidation,
@@ -26,10 +25,9 @@ _CONDENSED_EVENTS_MIN: Final = 256  # a revision with fewer events is not worth 
 class MountChanges:
     """Invalidates the caches of one mount. A *front* is one of their owners: the kernel, or a client."""
 
-    def __init__(self, inodes: MountInodes, paths: PathTracker, folders: UserFolders) -> None:
+    def __init__(self, inodes: MountInodes, paths: PathTracker) -> None:
         self.inodes = inodes
         self.paths = paths
-        self._folders = folders
         self.coherence = inodes.coherence
         self._changed = inodes.coherence.inodes
         self.names = inodes.names
@@ -139,8 +137,6 @@ class MountChanges:
         for event in events:
             for tree in self.concerned.get(event[0][:2], ()):
                 tree.on_change(event, own)
-                if tree.user_inodes is not None:
-                    self._folders.changed()
                 if not own:
                     previous = self._invalidate_for(tree, event, previous)
         if deletes_cached_key:

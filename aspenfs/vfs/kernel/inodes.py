@@ -31,11 +31,6 @@ _DUE_STEPS_MAX: Final = 100  # after this long, an invalidation is sent despite 
 class KernelCache(Protocol):
     """Invalidates the kernel's caches. Invalidations are queued; only `write_back` waits."""
 
-    can_expire_names: bool
-
-    def expire_entry(self, parent_inode: int, name: bytes) -> None:
-        """Makes the kernel look a name up again before it uses it. Call it only if `can_expire_names`."""
-
     def invalidate_inode(self, inode: int, data: bool) -> None:
         """Drops the attributes of `inode`; with `data` also its pages (of a directory: its listing)."""
 

@@ -5,7 +5,6 @@ one. While a program rewrites a key, its fstat(2) must give the size of its draf
 """
 
 import os
-import stat
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -111,9 +110,6 @@ class AttributeRequests:
             # After ESTALE the kernel may repeat the call, and a repetition must not be refused again.
             self._suspect_refusal(tree, caller, fh)
             raise
-        if caller and stat.S_ISDIR(attr.mode) and self.lookups.folders.must_wait(tree, ino, caller):
-            await self.lookups.folders.wait(tree, ino)
-            attr = await tree.getattr_by(ino, caller)
         timeouts = UNCACHED if self._changed.is_held(inode) else self.inodes.timeouts(tree, ino)
         if caller and (tree.has_values or inode in self.values.views):
             return await self._reply_for_value(tree, inode, timeouts, attr, caller, fh)

@@ -19,7 +19,6 @@ from aspenfs.vfs.kernel.coherence import SHARED_TIMEOUT_S, UNCACHED, CacheTimeou
 from aspenfs.vfs.kernel.generated import GeneratedFiles
 from aspenfs.vfs.kernel.guests import Guests
 from aspenfs.vfs.kernel.names import Entry, Name
-from aspenfs.vfs.kernel.user_folders import UserFolders
 from aspenfs.vfs.paths.tracker import PathTracker
 from aspenfs.vfs.tree import Attr, Caller, PathChanged, Tree
 from aspenfs.vfs.values.whole_values import WholeValues
@@ -45,7 +44,6 @@ class Lookups:
     values: WholeValues
     guests: Guests
     generated: GeneratedFiles
-    folders: UserFolders
 
     def __post_init__(self) -> None:
         self.coherence = self.inodes.coherence
@@ -94,8 +92,6 @@ class Lookups:
                 if local_reply := await self._lookup_local(tree, ino, name, caller):
                     return local_reply
                 raise
-        if caller is not None and self.folders.must_wait(tree, ino, caller):
-            await self.folders.wait(tree, ino)
         try:
             if tree is self.inodes.root_tree:
                 tree, attr = await self.inodes.walk(tree, ino, name)
@@ -123,8 +119,7 @@ class Lookups:
         if tree.has_values:
             self.secret_names.keep(inode, place)
         self.journals.given(parent, name, inode)
-        timeouts, attr = self.for_kernel(tree, inode, timeouts, attr, thread)
-        return inode, self.folders.timeouts(place, inode, timeouts), attr
+        return inode, *self.for_kernel(tree, inode, timeouts, attr, thread)
 
     async def _found(
         self, tree: Tree, place: Name, attr: Attr, caller: Caller | None, directory: _KnownDirectory | None

@@ -54,10 +54,10 @@ def cat(path):
     [
         (os.stat, "files/a", {}),
         (os.stat, "kv/a", {}),
-        (os.stat, SECRET, {"lookup": 2}),
+        (os.stat, SECRET, {"lookup": 3}),
         (cat, "files/a", {"open": 1, "release": 1}),
         (cat, "kv/a", {"getxattr": 1, "open": 1, "getattr": 1, "read": 2, "release": 1}),
-        (cat, SECRET, {"lookup": 2, "open": 1, "read": 2, "release": 1}),
+        (cat, SECRET, {"lookup": 3, "open": 1, "read": 2, "release": 1}),
     ],
 )
 def test_a_user_who_owns_nothing_sends_only_these_requests(mount, call, path, expected):

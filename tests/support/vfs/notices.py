@@ -4,8 +4,6 @@
 class Noted:
     """`untold`: inodes of which the kernel still holds old content."""
 
-    can_expire_names = False
-
     def __init__(self) -> None:
         self.inodes: list[tuple[int, bool]] = []
         self.names: list[tuple[int, bytes]] = []
