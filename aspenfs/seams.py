@@ -2,7 +2,7 @@
 nodes.
 
 The real implementations are in `host/system.py`, `host/disk.py` and `cluster/peers/`;
-the simulated ones are in `sim/`.
+the simulated ones are in `tools/simulator/`.
 """
 
 from collections.abc import Awaitable, Callable, Set

@@ -92,7 +92,7 @@ def test_pages_and_headings_that_the_code_names_exist() -> None:
 FOREIGN = {
     *("blobs/", "forge/app/", "objects/pack/", "refs/patches/", "sys/"),
     *("ConfState", "Exception", "ForgetLeader", "HttpOnly", "ListBucketResult"),
-    *("Origin", "Path", "Protocol", "RssAnon", "Secure", "Task", "VmRSS"),
+    *("NamedTuple", "Origin", "Path", "Protocol", "RssAnon", "Secure", "Task", "VmRSS"),
 }
 
 

@@ -58,7 +58,7 @@ def test_count_down():
     count_down(0)
 """
 ENTRANCES = """from functools import partial
-from aspenfs.cluster_time import run_deletions
+from aspenfs.state_machine.clocks.cluster_time import run_deletions
 
 
 def write(headroom):
@@ -80,6 +80,11 @@ def expire(clock, work):
 
 def prune(clock, work):
     return run_deletions(clock, work)
+
+
+def remove(jobs):
+    with jobs.admit():
+        pass
 """
 CLUSTER_TIME = """class ClusterClock:
     time_ns = monotonic_ns = int
@@ -90,13 +95,16 @@ def run_deletions(clock, work):
 """
 ENTRANCE_TESTS = """from unittest.mock import Mock
 import pytest
-from aspenfs import cluster_time, entrances
+from aspenfs.state_machine.clocks import cluster_time
+from aspenfs import entrances
 
 
 def test_full():
     with pytest.raises(OSError):
         entrances.write(Mock(admit=Mock(side_effect=OSError)))
     entrances.copy(Mock())
+    with pytest.raises(OSError):
+        entrances.remove(Mock(admit=Mock(side_effect=OSError)))
 
 
 def test_time():
@@ -212,25 +220,28 @@ def test_a_guard_is_known_by_its_name_and_receiver():
     ]
     assert changes("decide(a).require()") == ["the guard decide(a).require() is dropped"]
     assert changes("self._check_reader(a)") == ["the guard self._check_reader(a) is dropped"]
+    assert changes("with a, self.jobs.admit(b): pass") == ["the guard self.jobs.admit(b) is dropped"]
     assert changes("session.admit()") == changes("compared = await compared(a)") == []
+    assert changes("with admission.admit() as place: pass") == []
 
 
 def test_the_calls_of_guards_are_dropped_in_a_file_that_gets_no_other_faults(project):
-    (project / "aspenfs").mkdir()
+    (project / "aspenfs/state_machine/clocks").mkdir(parents=True)
     (project / "aspenfs/__init__.py").touch()
     (project / "aspenfs/entrances.py").write_text(ENTRANCES)
-    (project / "aspenfs/cluster_time.py").write_text(CLUSTER_TIME)
+    (project / "aspenfs/state_machine/clocks/cluster_time.py").write_text(CLUSTER_TIME)
     (project / "tests/test_entrances.py").write_text(ENTRANCE_TESTS)
     (project / GUARDS).write_text(f'[{CALLERS}]\n"aspenfs" = ["tests/test_entrances.py"]\n')
     code, lines = generate(project)
     test = "tests/test_entrances.py::test"
-    assert lines[:6] == [
+    assert lines[:7] == [
         f"caught  aspenfs/entrances.py:6  the guard `headroom.admit()` is dropped  {test}_full",
         "missed  aspenfs/entrances.py:11  the guard `headroom.admit()` is dropped  (no test has such a case)",
         f"caught  aspenfs/entrances.py:19  the guard `run_deletions` is dropped  {test}_time",
         "missed  aspenfs/entrances.py:23  the guard `run_deletions` is dropped  (no test has such a case)",
+        f"caught  aspenfs/entrances.py:27  the guard `jobs.admit()` is dropped  {test}_full",
         "unreached  aspenfs/entrances.py:15",
-        "aspenfs/entrances.py: 5 generated, 2 caught, 2 missed, 1 unreached, 0 untried",
+        "aspenfs/entrances.py: 6 generated, 3 caught, 2 missed, 1 unreached, 0 untried",
     ]
     assert code == 1
 

@@ -15,14 +15,14 @@ import pytest
 from starlette.routing import Match
 
 from aspenfs import client, errors
-from aspenfs.access.core import routes
-from aspenfs.access.core.request import SecretsOperation
 from aspenfs.cli import mount
 from aspenfs.cli.aspen import aspen
 from aspenfs.console import output
-from aspenfs.daemon.mount_options import given_options
-from aspenfs.events.core import envelope
+from aspenfs.daemon.options.mount_options import given_options
+from aspenfs.features.access.core import routes
+from aspenfs.features.access.core.request import SecretsOperation
 from aspenfs.features.etcd.core.messages import METHODS
+from aspenfs.features.events.core import envelope
 from aspenfs.features.secrets.core import plain_keys
 from aspenfs.features.secrets.core.kv import engine as kv
 from aspenfs.features.secrets.core.kv import unversioned

@@ -23,7 +23,7 @@ from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.chunks.objects import rows
 from aspenfs.chunks.objects.format import seal
 from aspenfs.chunks.objects.rows import Manifest
-from aspenfs.host.identity import NodeIdentity
+from aspenfs.host.state_directory.identity import NodeIdentity
 from aspenfs.limits import OBJECT_BYTES, OBJECT_CHUNKS_MAX, TXN_OPS_MAX
 from aspenfs.seams import Entropy
 from aspenfs.state_machine import levels

@@ -33,17 +33,18 @@ from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
 from aspenfs.cluster.wal.log import Wal
 from aspenfs.errors import AspenError, InvalidArgument
-from aspenfs.events.core.journal_reader import leap_row
+from aspenfs.features.events.core.journal_reader import leap_row
 from aspenfs.features.files import api as files
 from aspenfs.features.topics.api import raised_tokens
-from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
-from aspenfs.host.identity import NodeIdentity
+from aspenfs.host.state_directory import identity, state_swap
+from aspenfs.host.state_directory.identity import NodeIdentity
 from aspenfs.limits import MIB, TXN_OPS_MAX
 from aspenfs.seams import Clock, Entropy
-from aspenfs.state_machine import commands, history, journal
+from aspenfs.state_machine import commands, journal
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.history import history
 from aspenfs.state_machine.speculative import writers
 from aspenfs.state_machine.state import nothing_changed
 from aspenfs.state_machine.types import Operation, delete, prefix_end, put

@@ -17,7 +17,7 @@ from aspenfs import errors
 from aspenfs.backup.continuous import format as fmt
 from aspenfs.chunks.bucket.port import ObjectVersion
 from aspenfs.chunks.bucket.s3_bucket import S3Bucket
-from aspenfs.host.display import utc
+from aspenfs.formats.display import utc
 
 _HIDDEN: Final = "so a restore reads only the current objects, and cannot undo a deletion or an overwrite"
 

@@ -11,15 +11,15 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.mounts import EngineMount, MountTable
-from aspenfs.access.core.request import SecretsEngine
-from aspenfs.access.core.seal.keyholder import KeyHolder
-from aspenfs.access.core.seal.keyring import Derivation
-from aspenfs.access.core.seal.share_sets import ShareSets
-from aspenfs.access.core.seal.state import KEYRING
-from aspenfs.access.core.storage import ENTRIES, SealedStorage
-from aspenfs.access.core.unsealed import SYSTEM
 from aspenfs.backup.entries import StateStore
+from aspenfs.features.access.core.mounts import EngineMount, MountTable
+from aspenfs.features.access.core.request import SecretsEngine
+from aspenfs.features.access.core.seal.keyholder import KeyHolder
+from aspenfs.features.access.core.seal.keyring import Derivation
+from aspenfs.features.access.core.seal.share_sets import ShareSets
+from aspenfs.features.access.core.seal.state import KEYRING
+from aspenfs.features.access.core.storage import ENTRIES, SealedStorage
+from aspenfs.features.access.core.unsealed import SYSTEM
 from aspenfs.features.secrets.api import FIELDS_END, METADATA, VersionStore
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine.state import Listable

@@ -46,9 +46,11 @@ from aspenfs.cluster.members import manager
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.command import Call, Command
 from aspenfs.control.keepalive import with_keepalive
-from aspenfs.host import conditions, identity, recurring
-from aspenfs.host.problem import ClusterProblem
+from aspenfs.host.loop import recurring
+from aspenfs.host.state_directory import identity
 from aspenfs.limits import CACHE_BYTES_MIN, MIB
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.problem import ClusterProblem
 from aspenfs.seams import Entropy, PeerRequests
 
 log = logging.getLogger(__name__)
@@ -64,6 +66,7 @@ class ChunksControl:
 
     def __init__(
         self,
+        *,
         store: NodeStore,
         buckets: Buckets,
         objects: ObjectService,

@@ -5,7 +5,7 @@ line.
 import gc
 import sys
 
-from aspenfs.host import installation_guard
+from aspenfs.host.installation import installation_guard
 
 if __name__ == "__main__":
     installation_guard.pin()  # before the imports, during which an installer may be at work too

@@ -4,7 +4,7 @@ line.
 
 import sys
 
-from aspenfs.daemon.keeper import Keeper
+from aspenfs.daemon.takeover.keeper import Keeper
 
 
 def main() -> int:

@@ -29,7 +29,7 @@ def _piped_value(key: bytes) -> bool:
     """
     from aspenfs.client.connection import ControlClient
     from aspenfs.errors import AspenError
-    from aspenfs.host.paths import choose_socket
+    from aspenfs.host.state_directory.paths import choose_socket
 
     try:
         if not stat.S_ISFIFO(os.fstat(1).st_mode):

@@ -39,7 +39,7 @@ from aspenfs.client.keys import (
 from aspenfs.client.leases import Lease
 from aspenfs.client.locks import ELECTIONS, LOCKS, Lock, LockClaim, holders, owner, queue_prefix
 from aspenfs.client.topics import GroupConsumer, Received, TopicClient, member_name, renewal_period_s
-from aspenfs.host.paths import choose_socket
+from aspenfs.host.state_directory.paths import choose_socket
 from aspenfs.host.user_files import umask
 
 _IDLE_MAX: Final = 4  # connections that stay open between requests; a user's share of the node's is bounded

@@ -17,8 +17,8 @@ from aspenfs import errors
 from aspenfs.client.connection import TRANSIENT, ControlClient, KeyRecord
 from aspenfs.client.keys import Compare, If, Op, follow_records
 from aspenfs.client.leases import new_id, try_revoke
+from aspenfs.formats.text import shell_word
 from aspenfs.limits import NAME_BYTES_MAX
-from aspenfs.text import shell_word
 
 LOCKS = b"locks/"
 ELECTIONS = b"elections/"
@@ -132,6 +132,12 @@ class LockClaim:
                     changed()
 
         threading.Thread(target=run, args=[queue], daemon=True).start()
+
+    def tell_daemon(self, method: str, **params: bytes) -> None:
+        """Calls a method on a new connection. A failure is left to the renewals, which meet its cause too."""
+        # COMPAT(0.11.0): its daemon lacks the methods `claim.*`.
+        with contextlib.suppress(errors.AspenError), self._connect(timeout_s=self.ttl_s) as client:
+            client.call(method, **params)
 
     def release(self) -> bool:
         """Revokes the claim's lease. Returns False if that failed, so the key may stay until it expires."""

@@ -62,12 +62,12 @@ from aspenfs.cluster.peers.certificate_manager import CertificateManager
 from aspenfs.cluster.peers.network import PeerNetwork
 from aspenfs.cluster.peers.settings import PeerSettings
 from aspenfs.cluster.peers.tickets import TicketRow
-from aspenfs.cluster_time import agreed_clock
 from aspenfs.control.command import Call, Command
 from aspenfs.errors import AspenError, InvalidArgument, NotSupported
-from aspenfs.host.identity import NodeIdentity
+from aspenfs.host.state_directory.identity import NodeIdentity
 from aspenfs.limits import CA_CERTIFICATE_S, PEER_ADDRESSES_MAX, PEER_SEEK_ADDRESSES_MAX
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.clocks.cluster_time import agreed_clock
 from aspenfs.state_machine.store import Store
 
 log = logging.getLogger(__name__)
@@ -108,6 +108,7 @@ class ClusterControl:
 
     def __init__(
         self,
+        *,
         node: NodeIdentity,
         store: Store,
         members: MemberManager,

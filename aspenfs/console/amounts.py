@@ -5,8 +5,8 @@ from typing import Any, Final
 
 import click
 
-from aspenfs.durations import HOOK_FORM, WITH_UNIT, parse_duration_s
-from aspenfs.host.sizes import UNITS_BYTES, parse_size_bytes
+from aspenfs.formats.durations import HOOK_FORM, WITH_UNIT, parse_duration_s
+from aspenfs.formats.sizes import UNITS_BYTES, parse_size_bytes
 
 _AMOUNT_MAX: Final = (1 << 62) - 1  # the sum of two fits a signed 64-bit number
 _DAY_MS: Final = 86_400_000

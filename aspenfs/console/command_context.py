@@ -8,7 +8,8 @@ import click
 
 from aspenfs.console import portable
 from aspenfs.console.path_types import PathType
-from aspenfs.host import installed
+from aspenfs.host.installation import installed
+lazy from aspenfs.console.path_advice import advising
 
 HAS_BEGUN: Final = "has begun"  # in click's `meta`: the line has parsed, and its command may have had effects
 _TOPS: Final = frozenset(("kv", "keys", "secrets", "forge", "topics"))
@@ -45,8 +46,6 @@ def with_advice(
     doubtful = [(kind, name) for kind, name in paths if kind.gets_advice and _is_doubtful(kind.tree, name)]
     if not doubtful:
         return nullcontext()
-    from aspenfs.console.path_advice import advising  # imported late, to keep `aspen kv get` fast
-
     return advising(context, doubtful)
 
 

@@ -1,6 +1,6 @@
 """The parameter type of each option that names a moment in the past, such as --since, --until and --to.
 
-`host/times.py` has the forms, which the web pages and the `@TIME` of snapshots take too. Durations are in
+`formats/times.py` has the forms, which the web pages and the `@TIME` of snapshots take too. Durations are in
 `amounts.py`.
 """
 
@@ -13,8 +13,8 @@ import click
 
 from aspenfs.console.amounts import Duration
 from aspenfs.console.output import local_time
-from aspenfs.durations import parse_duration_s
-from aspenfs.host.times import parse_end_ns, parse_start_ns, parse_time_ns
+from aspenfs.formats.durations import parse_duration_s
+from aspenfs.formats.times import parse_end_ns, parse_start_ns, parse_time_ns
 
 _SECOND_NS: Final = 10**9
 _MILLISECOND_NS: Final = 10**6

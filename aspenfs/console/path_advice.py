@@ -13,8 +13,8 @@ import click
 
 from aspenfs.console.output import Failure, escape_bytes, failures, with_state_dir
 from aspenfs.console.path_types import PathType, Use
+from aspenfs.formats.text import shell_word
 from aspenfs.host.mount_table import aspen_mounts
-from aspenfs.text import shell_word
 from aspenfs.vfs.spellings import Place, likely_meaning
 
 _MISSES: Final = ("NotFound", "AccessDenied", "InvalidArgument")  # a policy also refuses a misspelled name

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from typing import Final, Self
 
 import click
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
 _LINE_S: Final = 5.0  # between two lines of `count`, without a terminal
 
@@ -32,9 +34,6 @@ class ProgressReporter:
         self._close()
 
     def _open_bar(self) -> None:
-        from rich.console import Console
-        from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
-
         columns = SpinnerColumn(), TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn()
         progress = Progress(*columns, console=Console(stderr=True), transient=True)
         task = progress.add_task("", total=None)

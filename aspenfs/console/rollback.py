@@ -20,7 +20,7 @@ from aspenfs.console.output import (
     print_json,
     utc,
 )
-from aspenfs.text import json_bytes
+from aspenfs.formats.text import json_bytes
 
 _DRY_VERBS = {"restored": "would restore", "deleted": "would delete"}
 PAST_TIME = Moment(Edge.THROUGH, allows_future=False)

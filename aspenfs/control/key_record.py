@@ -13,8 +13,8 @@ from binascii import a2b_base64, b2a_base64
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aspenfs.host.display import utc
-from aspenfs.text import json_bytes
+from aspenfs.formats.display import utc
+from aspenfs.formats.text import json_bytes
 
 if TYPE_CHECKING:
     from aspenfs.state_machine.types import Record

@@ -9,7 +9,7 @@ from typing import Final
 import trio
 
 from aspenfs.control.outbox import ControlOutbox
-from aspenfs.host.shared_timer import poll
+from aspenfs.host.loop.shared_timer import poll
 from aspenfs.limits import CONTROL_LEADERLESS_SECONDS
 
 _LOOK_SECONDS: Final = 0.5

@@ -17,7 +17,7 @@ from typing import Final
 
 import trio
 
-from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.daemon.options.mount_options import MountOptions
 from aspenfs.host import systemctl, systemd
 
 log = logging.getLogger(__name__)

@@ -19,8 +19,9 @@ from aspenfs import errors
 from aspenfs.cluster.members.overview import WAS_REMOVED, name_of
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.daemon.cluster_parts import ClusterParts
-from aspenfs.host import conditions, releases
-from aspenfs.host.problem import ClusterProblem
+from aspenfs.host.installation import releases
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.problem import ClusterProblem
 from aspenfs.state_machine.levels import LOWEST_SERVED
 
 log = logging.getLogger(__name__)

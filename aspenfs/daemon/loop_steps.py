@@ -22,8 +22,8 @@ import trio
 
 from aspenfs.control.protocol import ControlRequest
 from aspenfs.fuse import tap, waiting
-from aspenfs.host.kernel_timer import KernelTimer
-from aspenfs.host.polling import current_poller
+from aspenfs.host.loop.kernel_timer import KernelTimer
+from aspenfs.host.loop.polling import current_poller
 from aspenfs.web.connection import HttpConnection
 
 log = logging.getLogger(__name__)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from aspenfs import errors
 from aspenfs.cluster.peers import contacts, credentials, settings
-from aspenfs.host import identity
+from aspenfs.host.state_directory import identity
 
 
 def obstacle(state: Path) -> str:

@@ -18,7 +18,7 @@ from typing import Final, Self
 
 from aspenfs import errors
 from aspenfs.fuse import mounts
-from aspenfs.host.paths import StateDirectory
+from aspenfs.host.state_directory.paths import StateDirectory
 
 # After umount(8) a daemon commits what is left, gives space back, and hands leadership over.
 ENDING_S: Final = 40.0

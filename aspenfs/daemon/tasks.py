@@ -8,9 +8,9 @@ from typing import Final
 
 import trio
 
-from aspenfs.patience import IS_REPEATING
 from aspenfs.state_machine import slots
-from aspenfs.state_machine.attribution import CURRENT_WRITER
+from aspenfs.state_machine.history.attribution import CURRENT_WRITER
+from aspenfs.state_machine.patience import IS_REPEATING
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.locks.check import LOCK_CHECK
 

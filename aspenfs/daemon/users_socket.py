@@ -16,10 +16,10 @@ import trio
 
 from aspenfs import errors
 from aspenfs.control import server
-from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.daemon.options.mount_options import MountOptions
 from aspenfs.host.local_user import LocalUser, MountView
 from aspenfs.host.mount_table import MountFlags
-from aspenfs.host.paths import StateDirectory, users_socket
+from aspenfs.host.state_directory.paths import StateDirectory, users_socket
 from aspenfs.seams import Succession
 from aspenfs.vfs import acl
 

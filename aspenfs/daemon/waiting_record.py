@@ -14,7 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from aspenfs.host import identity, presence
+from aspenfs.host import presence
+from aspenfs.host.state_directory import identity
 
 _NAME: Final = "waiting.json"
 _SHOWN_MAX: Final = 20  # a message has no more paths

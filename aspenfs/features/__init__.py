@@ -2,7 +2,7 @@
 
 Belongs here: the list of features. The daemon, the control socket, the `aspen` command, `aspen check` and
 the metrics loop over their records. Each start of `aspen` imports every `feature.py`, so those import the
-rest of their feature inside functions.
+rest of their feature lazily.
 """
 
 import functools
@@ -15,7 +15,7 @@ from aspenfs.features.record import Feature
 # In the order in which they are made, and in which the root directory lists their trees.
 MODULES: Final = (
     "aspenfs.features.files.feature",
-    "aspenfs.features.access",
+    "aspenfs.features.access.feature",
     "aspenfs.features.kv.feature",
     "aspenfs.features.site.feature",
     "aspenfs.features.secrets.feature",
@@ -23,9 +23,9 @@ MODULES: Final = (
     "aspenfs.features.snapshots.feature",
     "aspenfs.features.client_mounts.feature",
     "aspenfs.features.topics.feature",
-    "aspenfs.features.events",
+    "aspenfs.features.events.feature",
     "aspenfs.features.cluster_status.feature",
-    "aspenfs.features.kv_history",
+    "aspenfs.features.kv.history_feature",
     "aspenfs.features.hooks.feature",
     "aspenfs.features.etcd.feature",
     "aspenfs.features.setup.feature",

@@ -12,6 +12,7 @@ makes a write fail if its host has lost the file's locks meanwhile (`fences.py`)
 
 from collections.abc import Callable, Collection, Sequence
 from functools import reduce
+from typing import override
 
 from aspenfs import errors
 from aspenfs.file_locks.delegations import holders_to_recall
@@ -88,6 +89,7 @@ class Departure(DelegationEnd):
         self._handles = handles
         self._since = since
 
+    @override
     def apply(self, table: Table, conditions: list[Compare]) -> Table:
         departing = {lock for lock in table if lock.host == self._host and lock.handle in self._handles}
         # A waiting request stays, since its caller would take its removal for the grant.
@@ -106,6 +108,7 @@ class Unparking(LockChange):
         self._tag = tag
         self.has_removed = False
 
+    @override
     def apply_to_lapsed(self, lapsed: Table) -> Table:
         return self._without_parked(lapsed)
 
@@ -137,10 +140,12 @@ class Reclaim(DelegationEnd):
         self.chosen_index: int | None = None
         self.error: errors.AspenError | None = None
 
+    @override
     def apply_to_lapsed(self, lapsed: Table) -> Table:
         self._lapsed = lapsed  # `apply` needs the ones that are removed here
         return tuple(lock for lock in lapsed if tag_of(lock) != self._tag)
 
+    @override
     def apply(self, table: Table, conditions: list[Compare]) -> Table:
         # A lock that release 0.3.0 has taken gets its tag here.
         handles = {(lock.host, lock.handle) for wanted in self._choices for lock in wanted}
@@ -157,6 +162,7 @@ class Reclaim(DelegationEnd):
                 return others + wanted
         return others
 
+    @override
     def on_failure(self, error: errors.AspenError) -> LockChange | None:
         self.error = error
         # This change may have committed after all. An empty one finds that out, and fences the new locks.
@@ -176,9 +182,11 @@ class LockCopy(DelegationEnd):
         self._locks = locks
         self.error: errors.AspenError | None = None
 
+    @override
     def apply(self, table: Table, conditions: list[Compare]) -> Table:
         return reduce(with_lock, self._locks(), table)
 
+    @override
     def on_failure(self, error: errors.AspenError) -> LockChange | None:
         self.error = error
         # This change may have committed after all. An empty one finds that out, and fences the new locks.
@@ -204,6 +212,7 @@ class LockRequest(LockChange):
         self.needs_recall = False  # another node's delegation hides whether it conflicts
         self.awaits_delegations = False  # it is woken by every change of the rows, not only by its grant
 
+    @override
     def apply(self, table: Table, conditions: list[Compare]) -> Table:
         if self.is_cancelled:
             return table
@@ -232,6 +241,7 @@ class LockRequest(LockChange):
             return table
         return after
 
+    @override
     def on_failure(self, error: errors.AspenError) -> LockChange | None:
         self.error = error
         return self.undo()
@@ -257,6 +267,7 @@ class DeadlockCheck(LockChange):
         self._cycle_compares = cycle_compares
         self.is_deadlocked = False
 
+    @override
     def apply(self, table: Table, conditions: list[Compare]) -> Table:
         compares = self._cycle_compares()
         self.is_deadlocked = bool(compares)
@@ -265,6 +276,7 @@ class DeadlockCheck(LockChange):
         conditions += compares
         return tuple(lock for lock in table if not is_request(lock, self.request.wanted))
 
+    @override
     def on_failure(self, error: errors.AspenError) -> LockChange | None:
         # The withdrawal may still commit, and a caller that kept waiting would take that for its grant.
         return self.request.undo() if self.is_deadlocked else None

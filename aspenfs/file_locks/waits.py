@@ -15,7 +15,7 @@ from aspenfs.file_locks.ports import DONE, FAILED, LIST_LOCKS, RECALL_LOCKS, TRA
 from aspenfs.file_locks.queues import LockQueues
 from aspenfs.file_locks.tables import LockTables
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
-from aspenfs.patience import is_patient
+from aspenfs.state_machine.patience import is_patient
 from aspenfs.state_machine.types import EQUAL, Compare, compare_mod_revision
 from aspenfs.vfs.locks.table import Lock, Table, deadlock_cycle, is_request
 

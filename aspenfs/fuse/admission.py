@@ -1,4 +1,4 @@
-"""Applies the rule of `host/fair_shares.py` to the kernel's requests.
+"""Applies the rule of `host/loop/fair_shares.py` to the kernel's requests.
 
 New work begins with an OPEN, a CREATE or a large WRITE. Nothing else waits: a FLUSH, a RELEASE or a
 write-back ends earlier work, whose result a later read must find.
@@ -6,7 +6,7 @@ write-back ends earlier work, whose result a later read must find.
 
 from aspenfs.fuse import loop, tap
 from aspenfs.fuse.waiting import Request
-from aspenfs.host.fair_shares import FairShares
+from aspenfs.host.loop.fair_shares import FairShares
 from aspenfs.vfs.inodes import MountInodes
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from aspenfs.fuse import tap
-from aspenfs.host import descendants
+from aspenfs.host.processes import descendants
 
 
 class EchoPids:

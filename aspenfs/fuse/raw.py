@@ -18,7 +18,7 @@ import trio
 
 from aspenfs.fuse import tap, waiting
 from aspenfs.fuse.streaming_files import StreamingFiles
-from aspenfs.host.echo import GID as ECHO_GID
+from aspenfs.host.processes.echo import GID as ECHO_GID
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from aspenfs.fuse import tap
-from aspenfs.histogram import BOUNDS_NS, WORDS, Histogram, Timings
+from aspenfs.monitoring.histogram import BOUNDS_NS, WORDS, Histogram, Timings
 from aspenfs.vfs.inodes import INO_BITS, MountInodes
 
 # These three must equal the sizes in tap.c.

@@ -162,6 +162,15 @@ class Slots:
     def inodes_being_read(self) -> set[int]:
         return {header.inode for _, header in self._requests() if header.opcode == _READ}
 
+    def waiting_appends(self) -> Iterator[tuple[int, int]]:
+        """Yields the thread and the handle of each append that has no reply. `take_over` fails those."""
+        for number, header in self._requests():
+            start = self._offset(number) + tap.ARGUMENTS
+            arguments = self._memory[start : start + _WRITE_FLAGS.size]
+            is_append = header.opcode == _WRITE and _may_happen_twice(_WRITE, arguments)
+            if is_append and header.unique not in self._syncing and self._is_waiting(header.unique):
+                yield header.pid, _U64.unpack_from(arguments)[0]
+
     def take_over(self, *, after_crash: bool) -> list[tuple[int, bytes]]:
         """Has the requests of the previous daemon read again, in their order. One that may already have had
         its effect gets EIO instead, and so does one that a crash has interrupted twice.

@@ -15,7 +15,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.limits import WRITE_BACK_WAIT_S
-from aspenfs.patience import PATIENCE, Patience
+from aspenfs.state_machine.patience import PATIENCE, Patience
 
 _QUEUED_S: Final = 5.0  # a write-back that follows a timed-out one so soon has waited behind it in the kernel
 _DEADLINE: Final = "deadline_s"

@@ -12,8 +12,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from aspenfs.host import conditions, fstab, linux, systemd
+from aspenfs.host import fstab, linux, systemd
 from aspenfs.host.mount_table import aspen_mounts, read_mounts
+from aspenfs.monitoring import conditions
 
 # It has a symbolic link to each mountpoint that `protect` has changed. The package's postrm reads it too.
 PROTECTED: Final = Path("/var/lib/aspenfs-mountpoints")

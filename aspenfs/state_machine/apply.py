@@ -9,9 +9,10 @@ from blake3 import blake3
 
 from aspenfs import errors
 from aspenfs.limits import LEASE_TTL_MS_MAX
-from aspenfs.state_machine import commands, dedup, keys, leases, levels, records, rows, spared, txn
+from aspenfs.state_machine import commands, dedup, keys, leases, levels, records, rows, txn
 from aspenfs.state_machine.commands import TXN, Command
-from aspenfs.state_machine.forgetting import forgetting
+from aspenfs.state_machine.history import spared
+from aspenfs.state_machine.history.forgetting import forgetting
 from aspenfs.state_machine.leases import Lease
 from aspenfs.state_machine.overlay import Overlay
 from aspenfs.state_machine.speculative import writers

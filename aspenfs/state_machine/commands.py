@@ -23,7 +23,8 @@ from aspenfs.limits import (
     TXN_OPS_MAX,
     VALUE_BYTES_MAX,
 )
-from aspenfs.state_machine import folder_renames, keys, levels, types
+from aspenfs.state_machine import keys, levels, types
+from aspenfs.state_machine.key_files import folder_renames
 from aspenfs.state_machine.types import Compare, Operation
 
 FORMAT = 1

@@ -23,7 +23,8 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.limits import DEDUP_RESULT_BYTES_MAX, DEDUP_REVISIONS, DEDUP_S
-from aspenfs.state_machine import history, keys, leases, levels, txn
+from aspenfs.state_machine import keys, leases, levels, txn
+from aspenfs.state_machine.history import history
 from aspenfs.state_machine.state import Effect, State, internal
 from aspenfs.state_machine.types import DELETE_RANGE, GET, RANGE, Operation, Record, TxnResult
 

@@ -5,7 +5,7 @@ are in the ordinary keyspace j/: state transfers carry them, and transactions st
 journal.
 
 What is kept of a change, and its encoding, are part of the log's format: changing a rule needs a new feature
-level. `events/core/` interprets the changes. See docs/dev/design/events.md.
+level. `features/events/core/` interprets the changes. See docs/dev/design/events.md.
 """
 
 from collections.abc import Collection, Mapping, Sequence

@@ -9,11 +9,11 @@ from typing import cast
 from aspenfs import errors
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine import commands
-from aspenfs.state_machine.attribution import Writer
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
-from aspenfs.state_machine.forgetting import Forgotten
-from aspenfs.state_machine.history_size import HISTORY_BYTES_MAX
+from aspenfs.state_machine.history.attribution import Writer
+from aspenfs.state_machine.history.forgetting import Forgotten
+from aspenfs.state_machine.history.history_size import HISTORY_BYTES_MAX
 from aspenfs.state_machine.levels import ERASED_VERSIONS, SPARED_VALUES, was_in_force
 from aspenfs.state_machine.memory_state import MemoryState
 from aspenfs.state_machine.schema import PLAIN_ROWS

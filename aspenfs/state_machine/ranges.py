@@ -7,9 +7,10 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from aspenfs.limits import CONTROL_PAGE_BYTES, MIB
-from aspenfs.state_machine import history, keys
+from aspenfs.state_machine import keys
+from aspenfs.state_machine.history import history
+from aspenfs.state_machine.key_files.swap_files import has_swap_name, is_swap_file
 from aspenfs.state_machine.state import Listable, Unloaded, size_of
-from aspenfs.state_machine.swap_files import has_swap_name, is_swap_file
 from aspenfs.state_machine.types import Record
 
 _SCANNED_BYTES_MAX: Final = 16 * MIB  # of the values that a page leaves out: py-lmdb touches their pages

@@ -10,7 +10,7 @@ since a client may go on at any member.
 
 While a call runs, `CURRENT` has its slot. Each of its transactions compares the head (`fence`), so none lands
 after the next connection has read the table. The one that completes the change also writes the slot
-(`outcome`). `features/client_mounts/service/slot_table.py` assigns the slots.
+(`outcome`). `features/client_mounts/service/member/slot_table.py` assigns the slots.
 """
 
 from collections.abc import Iterator

@@ -13,14 +13,14 @@ Every implementation passes `tests/support/state_machine/conformance.py`.
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, Protocol
 
-from aspenfs.state_machine.attribution import Writer
-from aspenfs.state_machine.endings import Ending
 from aspenfs.state_machine.engine import Dedup as Dedup
 from aspenfs.state_machine.engine import Observer as Observer
-from aspenfs.state_machine.forgetting import Forgotten
-from aspenfs.state_machine.past_values import PastValue
+from aspenfs.state_machine.history.attribution import Writer
+from aspenfs.state_machine.history.endings import Ending
+from aspenfs.state_machine.history.forgetting import Forgotten
+from aspenfs.state_machine.history.past_values import PastValue
+from aspenfs.state_machine.history.spared import KeyValue
 from aspenfs.state_machine.ranges import RangePage
-from aspenfs.state_machine.spared import KeyValue
 from aspenfs.state_machine.speculative.writes import SpeculativeWrites
 from aspenfs.state_machine.state import Listable
 from aspenfs.state_machine.types import Compare, Operation, Record, TxnResult

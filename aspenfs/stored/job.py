@@ -9,11 +9,11 @@ import trio
 
 from aspenfs import errors
 from aspenfs.control.command import Call
-from aspenfs.state_machine.as_of import PAGE_ROWS, AsOf, Rows, Snapshot, Span
+from aspenfs.formats.text import shell_word
+from aspenfs.state_machine.history.as_of import PAGE_ROWS, AsOf, Rows, Snapshot, Span
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Record, prefix_end
 from aspenfs.stored.actions import UNCHANGED
-from aspenfs.text import shell_word
 
 _TURN_S: Final = 0.005  # of work, before other tasks run
 _BEAT_S: Final = 0.25  # between two items, which also keep the client from timing out

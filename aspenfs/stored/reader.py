@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from aspenfs.chunks.core.extents import Extent
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.seams import Clock
-from aspenfs.state_machine.as_of import Snapshot
+from aspenfs.state_machine.history.as_of import Snapshot
 from aspenfs.state_machine.store import Store
 from aspenfs.stored.job import Diff, Restore
 from aspenfs.stored.nodes import Part

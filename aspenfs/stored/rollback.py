@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple, TypedDict
 
 from aspenfs import errors
-from aspenfs.editor_names import VIM_PROBE, Use, pattern_for
+from aspenfs.formats.editor_names import VIM_PROBE, Use, pattern_for
 from aspenfs.stored.actions import SKIPPED
 
 # These two outcomes add to RESTORED, UNCHANGED and SKIPPED of `actions.py`.

@@ -7,6 +7,7 @@ place: it leaves the buffer intact. Each tree decides when and where the bytes a
 """
 
 from collections.abc import Callable
+from typing import override
 
 from aspenfs import errors
 from aspenfs.vfs.tree import OpenFile
@@ -109,9 +110,11 @@ class BufferedFile(OpenFile):
         self.buffer = buffer
         self._is_changed = is_changed
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         return self.buffer.read(offset, size)
 
+    @override
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
@@ -146,6 +149,7 @@ class BufferedFile(OpenFile):
             self._is_changed = False
             await self.store(self.buffer.whole())
 
+    @override
     async def sync(self, data_only: bool) -> None:
         self.buffer.check()
         await self.commit()

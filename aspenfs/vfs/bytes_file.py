@@ -3,6 +3,8 @@
 A status that changed between two reads would be torn, so each open file keeps the bytes that it began with.
 """
 
+from typing import override
+
 from aspenfs.vfs.tree import OpenFile
 
 
@@ -12,6 +14,7 @@ class BytesFile(OpenFile):
     def __init__(self, content: bytes) -> None:
         self.content = content
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         return self.content[offset : offset + size]
 
@@ -24,5 +27,6 @@ class FrozenFile(BytesFile):
     direct_io = is_generated = True
     keep_cache = False
 
+    @override
     def generated_content(self) -> bytes:
         return self.content

@@ -16,8 +16,8 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.errors import Reason
-from aspenfs.host.callers import Search
-from aspenfs.patience import Saving
+from aspenfs.host.processes.callers import Search
+from aspenfs.state_machine.patience import Saving
 from aspenfs.vfs.records import LineRecord
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.vfs.values.failures import CUT_LINE

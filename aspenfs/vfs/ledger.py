@@ -13,7 +13,7 @@ store to the word END switches over. A large ledger is written in steps, a littl
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, override
 
 import msgpack
 
@@ -74,14 +74,17 @@ class LoggedTable(dict[Any, Any]):
         self._name = name
         self._append = append
 
+    @override
     def __setitem__(self, key: Any, value: Any) -> None:
         dict.__setitem__(self, key, value)
         self._append((_PUT, self._name, key, value))
 
+    @override
     def __delitem__(self, key: Any) -> None:
         dict.__delitem__(self, key)
         self._append((_DELETE, self._name, key))
 
+    @override
     def pop(self, key: Any, *default: Any) -> Any:
         if key not in self:
             return dict.pop(self, key, *default)
@@ -89,20 +92,24 @@ class LoggedTable(dict[Any, Any]):
         self._append((_DELETE, self._name, key))
         return value
 
+    @override
     def popitem(self) -> tuple[Any, Any]:
         key, value = dict.popitem(self)
         self._append((_DELETE, self._name, key))
         return key, value
 
+    @override
     def setdefault(self, key: Any, default: Any = None) -> Any:
         if key not in self:
             self[key] = default
         return self[key]
 
+    @override
     def update(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> None:  # type: ignore[override]
         for key, value in dict(items).items():
             self[key] = value
 
+    @override
     def clear(self) -> None:
         dict.clear(self)
         self._append((_ALL_ITEMS, self._name, {}))

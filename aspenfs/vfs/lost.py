@@ -4,7 +4,7 @@ A secret's draft ends with a crashed daemon, but the kernel keeps its handle. Th
 """
 
 from collections.abc import Sequence
-from typing import Any, NoReturn
+from typing import Any, NoReturn, override
 
 from aspenfs import errors
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, Tree
@@ -17,26 +17,33 @@ def _lost() -> NoReturn:
 class LostFile(OpenFile):
     """An open file on which every call gives EIO."""
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         _lost()
 
+    @override
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
         _lost()
 
+    @override
     async def allocate(self, mode: int, offset: int, length: int, unprivileged: bool) -> None:
         _lost()
 
+    @override
     async def seek(self, offset: int, whence: int) -> int | None:
         _lost()
 
+    @override
     def check_locks(self) -> None:
         _lost()
 
+    @override
     async def flush(self, thread: int = 0) -> None:
         _lost()
 
+    @override
     async def sync(self, data_only: bool) -> None:
         _lost()
 
@@ -50,17 +57,22 @@ class LostTree(Tree):
 
     shows_store = False
 
+    @override
     async def lookup(self, parent: int, name: bytes) -> Attr:
         _stale(parent)
 
+    @override
     async def getattr(self, ino: int) -> Attr:
         _stale(ino)
 
+    @override
     async def readlink(self, ino: int) -> bytes:
         _stale(ino)
 
+    @override
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         _stale(ino)
 
+    @override
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
         _stale(ino)

@@ -13,7 +13,7 @@ import hashlib
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from aspenfs.host.callers import CALLERS, Process
+from aspenfs.host.processes.callers import CALLERS, Process
 from aspenfs.vfs.tree import Caller
 
 WRITTEN_INODES_MAX: Final = 16_384  # beyond this, the inode that was opened longest ago is forgotten

@@ -7,7 +7,7 @@ error once more when it would empty or replace a file at that path.
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.host.callers import Callers
+from aspenfs.host.processes.callers import Callers
 from aspenfs.vfs.kernel.names import KernelNames, Name
 
 _LOOKUPS_MAX: Final = 256  # beyond this many, the oldest is forgotten

@@ -9,7 +9,7 @@ Shells and Node ignore a failed write, and exit(2) ignores a failed close. So th
 The bytes that are still waiting get a *copy*, which goes when they are stored or kept. If the daemon ends
 first, the copy stays, and so becomes a kept file. A secret gets such a file too, but never its text.
 
-This module only decides. `daemon/unsaved_folder.py` writes the files.
+This module only decides. `daemon/mount/unsaved_folder.py` writes the files.
 """
 
 from collections.abc import Callable, Iterable
@@ -19,7 +19,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.limits import CHUNK_BYTES_MAX, UNSAVED_BYTES_MAX
 from aspenfs.lru import Lru
-from aspenfs.patience import SAVING, Saving
+from aspenfs.state_machine.patience import SAVING, Saving
 from aspenfs.vfs.handles import NO_USER, Handle
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.locks.check import LockCheck
@@ -40,6 +40,7 @@ class UnsavedFile:
     handle: Handle  # the bytes were last written through it, and belong to its user
     start: int | None  # the offset of the first byte, or None for appends
     next_offset: int | None  # a write that continues them has this offset
+    is_whole: bool = False  # they are the file's new content, and no change in place
     is_incomplete: bool = False  # bytes are missing, or do not follow each other in the file
     pending: list[bytes] = field(default_factory=list)  # the disk lacks these bytes so far
     last_check: LockCheck | None = None  # it identifies the last write
@@ -77,6 +78,9 @@ class UnsavedWrites:
         # Holds the handles whose writes wait in an outage or were kept, until they are stored or it is
         # released. Any failure of their writes is kept.
         self._troubled_handles: dict[int, None] = inodes.table("unsaved.handles")
+        # Maps an inode to the handle that has emptied it, and whether that has written since. An entry goes
+        # with that handle, or as soon as a write at offset 0 could be a change in place.
+        self._emptied: dict[int, tuple[int, bool]] = inodes.table("unsaved.emptied")
         # Maps an inode and a user to the kept file that gets their next bytes.
         self._kept: Lru[tuple[int, int], UnsavedFile] = Lru(_CONTINUED_MAX)
         # Has each copy from `copy_waiting` until its writes are stored or kept.
@@ -119,6 +123,35 @@ class UnsavedWrites:
         file.last_check = write.check
         file.last_refused = b""
 
+    def _new_file(self, handle: Handle, first: UnsavedWrite) -> UnsavedFile:
+        """Returns an empty file, to which `first` is about to be added."""
+        is_whole = first.is_whole or (first.offset == 0 and self._has_emptied(_handle_of(first) or handle))
+        return UnsavedFile(handle, first.offset, first.offset, is_whole)
+
+    # --- new content, or a change in place ---
+
+    def note_emptied(self, inode: int, fh: int) -> None:
+        """Records that a handle begins a new content: by O_TRUNC, O_EXCL, or a truncation to 0."""
+        self._emptied[inode] = fh, False
+
+    def note_edit(self, inode: int) -> None:
+        """Records that a file may have more than the writes of the handle that has emptied it."""
+        if inode in self._emptied:
+            del self._emptied[inode]
+
+    def before_write(self, inode: int, fh: int, offset: int | None) -> None:
+        """A new content has its first write at offset 0, and no other, unlike a header that comes last."""
+        if inode in self._emptied and self._emptied[inode] != (fh, offset != 0):
+            self.note_edit(inode)
+
+    def after_write(self, inode: int, fh: int) -> None:
+        """Records that a WRITE has succeeded."""
+        if self._emptied.get(inode) == (fh, False):
+            self._emptied[inode] = fh, True
+
+    def _has_emptied(self, handle: Handle) -> bool:
+        return handle.inode in self._emptied and self._emptied[handle.inode][0] == handle.target.handle
+
     # --- bytes that are not stored ---
 
     def keep(self, write: UnsavedWrite, error: errors.AspenError | None = None) -> None:
@@ -127,7 +160,7 @@ class UnsavedWrites:
         if handle is None or handle in self._nameless:  # those of the latter were kept when they returned
             return
         if error is None or self._is_kept_after(error, handle):
-            self._extend(self._kept_file(handle, write.offset), write)
+            self._extend(self._kept_file(handle, write), write)
 
     def _is_kept_after(self, error: errors.AspenError, handle: Handle) -> bool:
         """Whether an error comes of a lost lock or an outage, unlike a value that is too large, say."""
@@ -135,12 +168,14 @@ class UnsavedWrites:
             return True
         return self.keeps_writes and isinstance(error, errors.ClusterError)
 
-    def _kept_file(self, handle: Handle, offset: int | None) -> UnsavedFile:
+    def _kept_file(self, handle: Handle, write: UnsavedWrite) -> UnsavedFile:
         """Returns the file for the next bytes of a handle, which take the place of its copies."""
         key = handle.inode, handle.uid
         file = self._kept.get(key)
-        if file is None or file.is_removed or (file.handle is not handle and file.next_offset != offset):
-            file = self._kept.keep(key, UnsavedFile(handle, offset, offset))
+        # Only appends go on across handles: two refused writes at offset 0 do not follow each other.
+        are_appends = file is not None and file.next_offset is None and write.offset is None
+        if file is None or file.is_removed or not (file.handle is handle or are_appends):
+            file = self._kept.keep(key, self._new_file(handle, write))
         if file.handle is not handle:
             file.handle = handle
             file.last_refused = b""
@@ -165,7 +200,7 @@ class UnsavedWrites:
             return
         while self._has_earlier_writes(handle) and SAVING.get().lasts():
             await self._tasks.wait(self._tasks.event(), _POLL_S)
-        file = self._kept_file(handle, write.offset)
+        file = self._kept_file(handle, write)
         if file.last_check is write.check:  # its tree has given it up already, as with `-o sync`
             return
         data = write.read()
@@ -192,6 +227,8 @@ class UnsavedWrites:
         self._end_trouble(handle.target.handle)
         self._unchecked.pop(handle, None)
         self._nameless.discard(handle)
+        if self._has_emptied(handle):
+            del self._emptied[handle.inode]
         if handle.inode not in self._inodes.open_counts:
             self._removed_here.discard(handle.inode)
 
@@ -237,7 +274,7 @@ class UnsavedWrites:
             await self.check_name(handle)
 
     def _keep_once(self, handle: Handle, write: UnsavedWrite) -> None:
-        file = self._kept_file(handle, write.offset)
+        file = self._kept_file(handle, write)
         if file.last_check is not write.check:  # else it was still running when `check_name` kept it
             self._extend(file, write)
 
@@ -258,7 +295,7 @@ class UnsavedWrites:
         if writes is not None and not has_name:  # without any, another call has decided meanwhile
             self._nameless.add(handle)
             for write in writes:
-                self._extend(self._kept_file(handle, write.offset), write)
+                self._extend(self._kept_file(handle, write), write)
 
     async def _has_name(self, handle: Handle) -> bool:
         tree, ino = self._inodes.locate(handle.inode)
@@ -311,7 +348,7 @@ class UnsavedWrites:
         assert handle is not None  # only such writes have a key
         if handle in self._nameless or (former is not None and former.last_check is writes[-1].check):
             return
-        copy = UnsavedFile(handle, writes[0].offset, writes[0].offset)
+        copy = self._new_file(handle, writes[0])
         for write in writes:
             self._extend(copy, write)
             if write.length >= CHUNK_BYTES_MAX // 4:  # its bytes were read from a chunk on the disk
@@ -352,3 +389,6 @@ class UnsavedWrites:
     def take_over(self) -> None:
         for fh in self._troubled_handles.keys() - self._inodes.handles.keys():
             self._end_trouble(fh)
+        for inode, (fh, _) in list(self._emptied.items()):
+            if fh not in self._inodes.handles:
+                del self._emptied[inode]

@@ -20,7 +20,8 @@ class UnsavedWrite(NamedTuple):
     offset: int | None  # None for an append
     length: int
     read: Callable[[], bytes]
+    is_whole: bool = False  # they are a key's draft that replaces its whole value
 
     @classmethod
-    def of(cls, check: LockCheck, offset: int | None, data: bytes) -> Self:
-        return cls(check, offset, len(data), lambda: data)
+    def of(cls, check: LockCheck, offset: int | None, data: bytes, *, is_whole: bool = False) -> Self:
+        return cls(check, offset, len(data), lambda: data, is_whole)

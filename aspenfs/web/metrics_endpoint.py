@@ -10,9 +10,9 @@ from typing import Any, Final
 import trio
 
 from aspenfs.cluster.peers import addresses
-from aspenfs.host import serving
-from aspenfs.host.ports import Ports
+from aspenfs.host.loop.ports import Ports
 from aspenfs.limits import METRICS_CONNECTIONS_MAX
+from aspenfs.monitoring import serving
 from aspenfs.web.server import HttpServer
 
 CONTENT_TYPE: Final = b"text/plain; version=0.0.4; charset=utf-8"
@@ -62,5 +62,5 @@ async def serve(
         return PlainTextResponse("".join(failed) or "ok\n", 503 if failed else 200)
 
     routes = [Route("/metrics", answer), Route("/", answer), *(Route(path, probe) for path in PROBES)]
-    server = HttpServer(lambda: routes, METRICS_CONNECTIONS_MAX)
+    server = HttpServer(routes=lambda: routes, connections_max=METRICS_CONNECTIONS_MAX)
     await server.serve_tcp(where, name="metrics", ports=ports, task_status=task_status)

@@ -21,11 +21,12 @@ from aspenfs.cluster.peers import addresses
 from aspenfs.control import server as control
 from aspenfs.control.protocol import SOCKET_PATH_BYTES_MAX
 from aspenfs.errors import Busy
-from aspenfs.host import conditions, descriptors, linux
-from aspenfs.host.fair_shares import FairShares
-from aspenfs.host.listeners import Listeners
-from aspenfs.host.ports import Ports
+from aspenfs.host import descriptors, linux
+from aspenfs.host.loop.fair_shares import FairShares
+from aspenfs.host.loop.listeners import Listeners
+from aspenfs.host.loop.ports import Ports
 from aspenfs.limits import HTTP_CONNECTIONS_MAX
+from aspenfs.monitoring import conditions
 from aspenfs.seams import DeletedKeys, LateWrites
 from aspenfs.web.certificate import ReloadingCertificate
 from aspenfs.web.connection import HttpConnection, HttpObserver, HttpPeer
@@ -53,6 +54,7 @@ class HttpServer:
 
     def __init__(
         self,
+        *,
         routes: Callable[[], Sequence[BaseRoute]],
         connections_max: int = HTTP_CONNECTIONS_MAX,
         wants_certificates: Callable[[], Awaitable[bool]] | None = None,

@@ -8,7 +8,7 @@ from aspenfs.backup.restore import restore
 from aspenfs.backup.verification import BackupProgress, read
 from aspenfs.chunks.local.format import digest_of
 from aspenfs.cluster.state.database import StateDb
-from aspenfs.host import identity
+from aspenfs.host.state_directory import identity
 from aspenfs.host.system import SystemEntropy
 from aspenfs.state_machine.rows import Row
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Record

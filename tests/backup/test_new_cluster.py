@@ -10,8 +10,8 @@ import trio
 
 from aspenfs.backup.new_cluster import OfflineApplier, convert_to_new_cluster
 from aspenfs.cluster.state.database import StateDb
-from aspenfs.events.core import journal_reader
-from aspenfs.events.core.envelope import StreamEvent
+from aspenfs.features.events.core import journal_reader
+from aspenfs.features.events.core.envelope import StreamEvent
 from aspenfs.features.hooks.service.handlers import HookHandlers
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.group import ConsumerGroup, Lane

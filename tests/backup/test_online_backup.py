@@ -30,6 +30,8 @@ from tests.support.backup.backed_up import (
     write_file,
 )
 from tests.support.cluster.node_on_disk import Node
+from tests.support.state_machine.subject import FakeClock
+from tests.support.wrong_clock import a_year_ahead
 
 Test = Callable[[Node], Awaitable[None]]
 
@@ -278,5 +280,15 @@ def test_a_chunk_that_changed_in_memory_ends_it(tmp_path: Path, monkeypatch: pyt
         monkeypatch.setattr(node.chunk_store, "read", lambda digest: b"other bytes")
         with pytest.raises(errors.Corrupt, match="no longer matches its digest"):
             await taken(backup_of(node, tmp_path))
+
+    on_a_node(tmp_path, test)
+
+
+def test_a_member_whose_clock_is_ahead_keeps_objects_by_the_time_of_the_majority(tmp_path: Path) -> None:
+    async def test(node: Node) -> None:
+        clock = FakeClock()
+        backup = backup_of(node, tmp_path, a_year_ahead(clock, voter_count=3))
+        header, _ = read(io.BytesIO((await taken(backup, keep_ms=1000))[0]), "a backup")
+        assert header.kept_until_ns == clock.time_ns() + 10**9
 
     on_a_node(tmp_path, test)

@@ -18,8 +18,8 @@ from aspenfs.cluster.state import quarantine
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.wal.log import Wal
 from aspenfs.features.files.core.check import FilesystemCheck
-from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
+from aspenfs.host.state_directory import identity, state_swap
 from aspenfs.host.system import SystemEntropy
 from aspenfs.state_machine import commands, levels
 from aspenfs.state_machine.commands import Command

@@ -19,8 +19,8 @@ from aspenfs.cluster.peers import certificate_manager, tickets
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.wal.log import Wal
 from aspenfs.features.files.core.check import FilesystemCheck
-from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
+from aspenfs.host.state_directory import identity, state_swap
 from aspenfs.host.system import SystemEntropy
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.speculative import writers

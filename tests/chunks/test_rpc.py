@@ -27,7 +27,14 @@ class Node:
         self.store, self.address = open_store(directory), server.address(directory.name)
         self.buckets = Buckets(self.store, self.store.identity.cluster_id, s3_opener(directory))
         self.control = ChunksControl(
-            self.store, self.buckets, Mock(), DeferredPeers(), directory, SystemEntropy(), str, lambda: False
+            store=self.store,
+            buckets=self.buckets,
+            objects=Mock(),
+            peers=DeferredPeers(),
+            directory=directory,
+            entropy=SystemEntropy(),
+            name_of=str,
+            was_removed=lambda: False,
         )
 
     def call(self, method: str, **params: Any) -> None:

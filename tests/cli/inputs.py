@@ -7,8 +7,8 @@ from pathlib import Path
 
 from aspenfs.cluster.peers.tickets import JoinTicket
 from aspenfs.fuse import mounts
-from aspenfs.host import identity
-from aspenfs.host.paths import StateDirectory
+from aspenfs.host.state_directory import identity
+from aspenfs.host.state_directory.paths import StateDirectory
 from aspenfs.host.system import SystemEntropy
 from tests.support.waiting import DEADLINE_S
 

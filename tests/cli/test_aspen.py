@@ -9,7 +9,7 @@ from click.shell_completion import ShellComplete
 
 from aspenfs.cli.aspen import COMMANDS, aspen
 from aspenfs.console.guesses import commands_below, is_destructive
-from aspenfs.host import installed
+from aspenfs.host.installation import installed
 from tests.support.control.calling import REFUSED, USAGE, Aspen
 
 # Their output is a file or that of another program, or the flag may be meant for such a program.

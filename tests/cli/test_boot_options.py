@@ -3,9 +3,9 @@
 import pytest
 
 from aspenfs.cli import mount
-from aspenfs.daemon import boot_options, last_mount
-from aspenfs.daemon.last_mount import LastMount
-from aspenfs.daemon.mount_options import changed_words, is_remembered, join_options, parse_mount
+from aspenfs.daemon.options import boot_options, last_mount
+from aspenfs.daemon.options.last_mount import LastMount
+from aspenfs.daemon.options.mount_options import changed_words, is_remembered, join_options, parse_mount
 from aspenfs.daemon.status.next_start import NextStart
 from aspenfs.host import fstab
 from tests.cli.inputs import Place

@@ -9,7 +9,7 @@ import pytest
 from aspenfs.cli.mount import unblock_killed_daemon
 from aspenfs.daemon.state_lock import is_dying
 from aspenfs.fuse import mounts
-from aspenfs.host.paths import StateDirectory
+from aspenfs.host.state_directory.paths import StateDirectory
 from tests.support.fuse.toydaemon import ToyDaemon
 from tests.support.mount.mounting import alive, sleeps_in
 from tests.support.waiting import wait_for

@@ -16,18 +16,22 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
-from aspenfs.cli import backup, git_remote, install_system, mount, remount, status, status_diagnosis
-from aspenfs.cli.bootstrap import refuse_existing_node
+from aspenfs.cli import git_remote, mount
+from aspenfs.cli.backup import backup
+from aspenfs.cli.cluster.bootstrap import refuse_existing_node
+from aspenfs.cli.installation import install_system
+from aspenfs.cli.mounts import remount
+from aspenfs.cli.status import status, status_diagnosis
 from aspenfs.client import connection
 from aspenfs.client.connection import ControlClient
 from aspenfs.console.output import Failure
-from aspenfs.daemon import readiness
+from aspenfs.daemon.takeover import readiness
 from aspenfs.features.forge.cli import remotes
 from aspenfs.features.forge.core.remotes import read_listing
 from aspenfs.features.secrets.cli import editor, sops_files
 from aspenfs.fuse import mounts
-from aspenfs.host import identity, paths
-from aspenfs.host.paths import StateDirectory
+from aspenfs.host.state_directory import identity, paths
+from aspenfs.host.state_directory.paths import StateDirectory
 from aspenfs.host.system import SystemEntropy
 from tests.support.control.calling import REFUSED, Aspen
 from tests.support.control.controlled import short_directory

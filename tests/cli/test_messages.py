@@ -11,11 +11,13 @@ import pytest
 from click.testing import _NamedTextIOWrapper
 
 from aspenfs import errors
-from aspenfs.cli import backup, bootstrap, bucket_login, check, chunks, join, member
+from aspenfs.cli.backup import backup
+from aspenfs.cli.cluster import bootstrap, bucket_login, chunks, join, member
+from aspenfs.cli.status import check
 from aspenfs.client.connection import KeyEvent
 from aspenfs.console.output import Failure, escape_bytes, escape_text
 from aspenfs.features.kv.cli import lock, watch
-from aspenfs.host import identity
+from aspenfs.host.state_directory import identity
 from aspenfs.state_machine.memory_store import MemoryStore
 from tests.cli.inputs import TICKET
 from tests.support.control.calling import REFUSED, USAGE, Aspen

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from aspenfs.cli.mount import main, user_allow_other
-from aspenfs.daemon.readiness import OPTIONS_VARIABLE
 from aspenfs.daemon.state_lock import StateLock
-from aspenfs.host import identity
+from aspenfs.daemon.takeover.readiness import OPTIONS_VARIABLE
+from aspenfs.host.state_directory import identity
 from tests.cli.inputs import Place
 
 OK, USAGE, SYSTEM, MOUNT_FAILED = 0, 1, 2, 32  # mount(8)

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from aspenfs.cli.aspen import aspen
-from aspenfs.cli.ticket import warn_of_loopback_names
+from aspenfs.cli.cluster.ticket import warn_of_loopback_names
 from aspenfs.host import systemd
 
 

@@ -9,9 +9,9 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.cli import mount
-from aspenfs.cli.install_system import SYSTEM_FILES
+from aspenfs.cli.installation.install_system import SYSTEM_FILES
 from aspenfs.daemon.process import exit_code
-from aspenfs.daemon.readiness import watchdog_s
+from aspenfs.daemon.takeover.readiness import watchdog_s
 from aspenfs.host import fstab, mountpoint, systemd
 from tests.cli.inputs import Place
 

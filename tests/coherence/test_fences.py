@@ -33,7 +33,9 @@ def test_a_call_that_waits_while_its_lock_is_lost_changes_nothing(tree: str, cal
         a, b = some = [await hosts.host(node, mode=mode) for node in (1, 2)]
         a.mount.sends_flush = True
         here, there = (
-            Mounted(KVTree(host.store, hosts.clock, locks=host.tree.locks)) if tree == "kv" else host.mounted
+            Mounted(KVTree(store=host.store, clock=hosts.clock, locks=host.tree.locks))
+            if tree == "kv"
+            else host.mounted
             for host in some
         )
         ino = (await here.create(b"f", b"first")).ino
@@ -88,7 +90,9 @@ def test_a_lost_lock_stops_new_descriptors_until_its_owner_gives_it_up(tree: str
     async def test(hosts: Hosts) -> None:
         a, b = some = [await hosts.host(node) for node in (1, 2)]
         here, there = (
-            Mounted(KVTree(host.store, hosts.clock, locks=host.tree.locks)) if tree == "kv" else host.mounted
+            Mounted(KVTree(store=host.store, clock=hosts.clock, locks=host.tree.locks))
+            if tree == "kv"
+            else host.mounted
             for host in some
         )
         ino = (await here.create(b"f", b"first")).ino

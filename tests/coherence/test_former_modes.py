@@ -86,12 +86,12 @@ def test_a_former_owner_changes_nothing_after_another_host_has_taken_the_file(na
 async def close_from_outside(hosts: Hosts, name: bytes, mode: int):
     """Closes an inode that the kernel of a node alone knows, in the way of a chmod(2) in secrets/keys/."""
     hosts.alone, store = True, hosts.store(1)
-    outside = Mounted(KVTree(store, hosts.clock, mount=TestMount()))
+    outside = Mounted(KVTree(store=store, clock=hosts.clock, mount=TestMount()))
     await outside.mkdir(b"folder")
     await outside.create(b"key", b"text")
     kernel = Noted()
     kernel.drop_attributes = lambda inode: kernel.dropped.append(inode) or True
-    tree = KVTree(store, hosts.clock, mount=TestMount())
+    tree = KVTree(store=store, clock=hosts.clock, mount=TestMount())
     fs = file_system([shown(tree)], 1, Coherence(store, OPEN, kernel))
     store.observe(lambda _, events, __: fs.changes.on_change(events, own=False))
     top, _, _ = await fs.lookups.lookup(ROOT_INODE, b"kv")

@@ -1,25 +1,36 @@
 """A job that has lost a lock changes nothing, and all other processes go on."""
 
 import os
+import struct
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import trio
+from pyfuse3 import FUSEError
 
 from aspenfs import errors
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.file_locks.parking import make_tag, with_tag
-from aspenfs.host.callers import Callers, Process
+from aspenfs.fuse import tap
+from aspenfs.fuse.extra_requests import COPY_FILE_RANGE, FALLOCATE, ExtraRequests, RawCaller
+from aspenfs.fuse.operations import AttributeOverrides, Operations
+from aspenfs.fuse.raw import RawRequest
+from aspenfs.host.processes.callers import Callers, Process
 from aspenfs.vfs.inodes import ROOT_INODE
-from aspenfs.vfs.locks.check import run_guarded
+from aspenfs.vfs.locks.check import guarded, run_guarded
+from aspenfs.vfs.locks.jobs import JobCheck
+from aspenfs.vfs.writes import UnsavedWrite
 from tests.coherence.mounts import Mount
 from tests.support.coherence.hosts import run, together
 from tests.support.coherence.locks import CUT_OFF_S, lock, take_lapsed
 from tests.support.trees.subject import User
 
 SHELL, HOLDER, CHILD, TEE, OTHER, CONTAINER, THREAD, HIDDEN = 10, 11, 12, 13, 20, 30, 21, 0
+DAEMON = 14
 RUNTIME = 29  # it has started the container, from outside
 USER = User(1000, 1000)
+UNCHANGED = "uid", "gid", "size", "atime", "mtime", "ctime"
 
 
 class Processes(Callers):
@@ -38,6 +49,7 @@ class Processes(Callers):
             RUNTIME: (RUNTIME, 1, RUNTIME),
         }
         self.contained = {CONTAINER}
+        self.inheritors, self.searches = [], 0
 
     def process(self, thread):
         return Process(b"job", *self.table[thread][:2]) if thread in self.table else None
@@ -51,6 +63,10 @@ class Processes(Callers):
     def has_ended(self, pid):
         return pid not in self.table
 
+    async def openers(self, inode, device):
+        self.searches += 1
+        return [pid for pid in self.inheritors if pid in self.table]
+
 
 class Scene:
     """A host on which HOLDER has locked app/lock. Each directory has the files a and b, and an empty d."""
@@ -62,7 +78,9 @@ class Scene:
         self.host = host = await hosts.host(1, mode=mode)
         host.mount.sends_flush = True
         self.fs = fs = Mount(hosts, host, "open").fs
-        fs.add_tree(lambda mount: KVTree(host.store, hosts.clock, mount=mount, locks=host.tree.locks))
+        fs.add_tree(
+            lambda mount: KVTree(store=host.store, clock=hosts.clock, mount=mount, locks=host.tree.locks)
+        )
         fs.jobs.callers = self.processes = Processes()
         self.top = (await fs.lookups.lookup(ROOT_INODE, tree))[0]
         self.app, self.beside = await self._directory(self.top, b"app"), await self._directory(self.top, b"x")
@@ -147,6 +165,67 @@ def test_a_lost_lock_stops_its_job_until_it_is_given_up(tree, end):
     run(test)
 
 
+async def kernel_requests(scene, thread):
+    """Returns each request by which `thread` can change something beside the lock. Each has its own file."""
+    fs, directory = scene.fs, scene.beside
+    operations = Operations(fs, AttributeOverrides())
+    caller = RawCaller(USER.uid, USER.gid, thread, 0)
+
+    async def opened(name):
+        fh, file, _, inode, _, _ = await fs.files.create(directory, name, 0o666, os.O_RDWR, USER)
+        await file.write(0, b"old")
+        await file.sync(False)
+        return fh, inode
+
+    def raw(opcode, layout, *arguments):
+        request = RawRequest(opcode, 1, directory, *caller[:3], struct.pack(layout, *arguments))
+        return partial(ExtraRequests(operations).handlers()[opcode], request)
+
+    _, inode = await opened(b"%d" % thread)
+    written, allocated, copy = [(await opened(b"%d-%d" % (thread, number)))[0] for number in range(3)]
+    await fs.attributes.setxattr(inode, b"user.old", b"", USER)
+    mode = Mock(update_mode=True, **{f"update_{name}": False for name in UNCHANGED})
+    return {
+        "setattr": partial(operations.setattr, inode, Mock(st_mode=0o660), mode, None, caller),
+        "setxattr": partial(operations.setxattr, inode, b"user.new", b"", caller),
+        "removexattr": partial(operations.removexattr, inode, b"user.old", caller),
+        "open": partial(operations.open, inode, os.O_WRONLY | os.O_TRUNC, caller),
+        "create": partial(operations.create, directory, b"created", 0o666, os.O_WRONLY, caller),
+        "mknod": partial(operations.mknod, directory, b"node", 0o100666, 0, caller),
+        "mkdir": partial(operations.mkdir, directory, b"made", 0o777, caller),
+        "symlink": partial(operations.symlink, directory, b"symbolic", b"a", caller),
+        "link": partial(operations.link, inode, directory, b"hard", caller),
+        "rename": partial(operations.rename, directory, b"a", directory, b"c", 0, caller),
+        "unlink": partial(operations.unlink, directory, b"b", caller),
+        "rmdir": partial(operations.rmdir, directory, b"d", caller),
+        "fallocate": raw(FALLOCATE, "=QQQI4x", allocated, 0, 9, 0),
+        "copy_file_range": raw(COPY_FILE_RANGE, "=7Q", allocated, 0, 0, copy, 3, 3, 0),
+        "write": partial(operations.write, written, 0, b"new"),
+        "fsync after that write": partial(operations.fsync, written, False),
+    }
+
+
+def test_each_request_of_the_kernel_that_changes_something_fails_only_for_the_stopped_job(monkeypatch):
+    monkeypatch.setattr(JobCheck, "__call__", lambda check: [])  # as in a tree that does not run the check
+
+    async def test(hosts):
+        scene = await Scene().start(hosts, b"files")
+        requests = {thread: await kernel_requests(scene, thread) for thread in (HOLDER, OTHER)}
+        await scene.lose()
+        for thread, expected in (HOLDER, errors.LockLost.errno), (OTHER, 0):
+            header = tap.FuseInHeader(0, 0, 1, scene.beside, USER.uid, USER.gid, thread, 0, 0)
+            monkeypatch.setattr(tap, "header", Mock(return_value=header))
+            errnos = dict.fromkeys(requests[thread], 0)
+            for name, request in requests[thread].items():
+                try:
+                    await request()
+                except FUSEError as error:
+                    errnos[name] = error.errno
+            assert errnos == dict.fromkeys(errnos, expected)
+
+    run(test)
+
+
 JOB = {SHELL, HOLDER, CHILD, TEE}
 
 
@@ -181,6 +260,40 @@ def test_whose_waiting_and_later_changes_a_loss_stops(holder, ended, is_closed, 
             await scene.fs.files.release(scene.fh)
         assert stopped(checks) == waiting
         assert stopped(scene.checks()) == later
+
+    run(test)
+
+
+def test_a_holder_that_exits_just_before_its_loss_stops_no_other_job():
+    async def test(hosts):
+        scene = await Scene().start(hosts, b"files")
+        checks = scene.checks()
+        del scene.processes.table[HOLDER], scene.processes.table[CHILD]
+        await scene.lose()
+        scene.fs.jobs.note_closed(scene.fh)  # its RELEASE was still in the kernel's queue
+        assert stopped(checks) == {*JOB, CONTAINER, HIDDEN}
+
+    run(test)
+
+
+def test_the_processes_that_have_inherited_a_lock_are_its_job_after_each_fork():
+    async def test(hosts):
+        scene = await Scene().start(hosts, b"files")
+        jobs, processes = scene.fs.jobs, scene.processes
+        processes.inheritors = [CHILD]
+        await jobs.find_inheritors(None)
+        for parent, child in (HOLDER, CHILD), (CHILD, DAEMON):
+            del processes.table[parent]
+            processes.table[child] = child, 1, child
+            processes.inheritors = [child]
+            await jobs.find_inheritors(None)
+            await jobs.find_inheritors(None)
+        assert processes.searches == 2
+        checks = scene.checks()
+        await scene.lose()
+        assert stopped(checks) == {SHELL, TEE, DAEMON, CONTAINER, HIDDEN}
+        assert stopped(scene.checks()) == {SHELL, TEE, DAEMON}
+        assert jobs.running_holder(HOLDER) == DAEMON
 
     run(test)
 
@@ -243,6 +356,21 @@ def test_a_descriptor_keeps_the_error_until_it_is_locked():
         assert stopped({OTHER: fs.jobs.check(OTHER, fh), HOLDER: fs.jobs.check(HOLDER)}) == {OTHER}
         await fs.locks.lock(inode, scene.lock._replace(handle=fh), waits=True)
         assert not stopped({HOLDER: fs.jobs.check(HOLDER, fh)})
+
+    run(test)
+
+
+@pytest.mark.parametrize("part", [0, 1], ids=["earlier", "present"])
+def test_a_write_to_a_key_fails_if_a_stopped_job_has_a_part_in_its_draft(part):
+    async def test(hosts):
+        scene = await Scene().start(hosts, b"kv")
+        _, file, *_ = await scene.fs.files.create(scene.beside, b"out", 0o666, os.O_WRONLY, USER)
+        checks = [Mock(return_value=()), Mock(return_value=())]
+        with guarded(checks[0]):
+            await file.write(0, b"one,", False, True)
+        checks[part].side_effect = errors.LockLost
+        with guarded(checks[1]), pytest.raises(errors.LockLost):
+            await file.write(4, b"two", False, True)
 
     run(test)
 
@@ -325,20 +453,33 @@ def test_a_loss_stops_only_its_jobs_unsynced_writes_to_another_file(thread, is_t
     run(test)
 
 
-def test_an_open_that_waits_until_the_names_have_aged_still_has_its_name():
+def test_a_file_that_is_opened_after_its_name_has_aged_still_has_that_name():
     async def test(hosts):
         scene = await Scene().start(hosts, b"files")
         fs = scene.fs
         inode = (await fs.lookups.lookup(scene.app, b"a"))[0]
-        open_file = scene.host.tree.open
-
-        async def late_open(*arguments):
-            for _ in range(30):
-                await fs.tick()
-            return await open_file(*arguments)
-
-        scene.host.tree.open = late_open
+        for _ in range(30):  # as while the kernel's GETATTR waits through an outage
+            await fs.tick()
+        assert not fs.inodes.names.of(inode)
         fh, _, _ = await fs.files.open(inode, os.O_WRONLY, USER)
         assert fs.handles[fh].name == (scene.app, b"a")
+
+    run(test)
+
+
+def test_a_write_that_waits_for_the_store_is_copied_with_its_keys_draft():
+    async def test(hosts):
+        scene = await Scene().start(hosts, b"kv")
+        fs = scene.fs
+        fh, file, *_ = await fs.files.create(scene.beside, b"out", 0o666, os.O_WRONLY, USER)
+        with fs.jobs.check(OTHER, fh):
+            await file.write(0, b"one,", False, True)
+        fs.values.shared.check_store = trio.sleep_forever  # as in an outage
+        check = fs.jobs.check(OTHER, fh)
+        fs.unsaved.running[1] = UnsavedWrite.of(check, 4, b"two")
+        with trio.move_on_after(0.1), check:
+            await file.write(4, b"two", False, True)
+        await fs.unsaved.copy_waiting([fs.handles[fh]])
+        assert [b"".join(copy.pending) for copy in fs.unsaved.take_changes()] == [b"one,two"]
 
     run(test)

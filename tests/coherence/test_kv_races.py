@@ -29,7 +29,7 @@ class Place:
     def __init__(self, hosts: Hosts, node_id: int) -> None:
         self.store: HostStore = hosts.store(node_id)
         self.mount = TestMount()
-        self.tree = KVTree(self.store, hosts.clock, mount=self.mount)
+        self.tree = KVTree(store=self.store, clock=hosts.clock, mount=self.mount)
         self.mounted = Mounted(self.tree)
         self.meanwhile: Callable[[], object] | None = None
         self.store.observe(self._observe)

@@ -122,7 +122,9 @@ def test_an_attempt_and_a_test_meet_only_the_locks_of_processes(is_held, is_link
 
 def test_a_kept_lock_on_a_key_is_recalled_for_a_test():
     async def test(hosts, a, b, c):
-        here, there = [Mounted(KVTree(host.store, hosts.clock, locks=host.tree.locks)) for host in (a, b)]
+        here, there = [
+            Mounted(KVTree(store=host.store, clock=hosts.clock, locks=host.tree.locks)) for host in (a, b)
+        ]
         ino = (await here.create(b"key")).ino
         for _ in range(limits.LOCKS_IN_A_ROW + 1):
             await here.tree.lock(ino, lock(), waits=False)

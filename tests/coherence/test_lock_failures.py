@@ -175,7 +175,9 @@ def test_one_host_too_many_is_refused_and_the_others_can_still_unlock():
 
 def test_a_lock_on_a_key_shows_on_other_nodes_and_fences_writes() -> None:
     async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
-        here, there = [Mounted(KVTree(host.store, hosts.clock, locks=host.tree.locks)) for host in (a, b)]
+        here, there = [
+            Mounted(KVTree(store=host.store, clock=hosts.clock, locks=host.tree.locks)) for host in (a, b)
+        ]
         ino = (await here.create(b"key")).ino
         file = await here.open(b"key")
 
@@ -265,7 +267,7 @@ def test_an_unexpected_error_fails_one_request_and_the_queue_goes_on() -> None:
 
 def test_a_key_is_written_while_its_first_lock_is_under_way() -> None:
     async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
-        at = Mounted(KVTree(a.store, hosts.clock, locks=a.tree.locks))
+        at = Mounted(KVTree(store=a.store, clock=hosts.clock, locks=a.tree.locks))
         ino = (await at.create(b"key")).ino
         assert await tries(a, INO, lock())  # raises the level
         a.store.paused = True

@@ -9,7 +9,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
-from aspenfs.file_locks.rows import BY_KERNEL
+from aspenfs.file_locks.delegations import is_delegation
+from aspenfs.file_locks.rows import BY_KERNEL, unpack
 from aspenfs.limits import SESSION_TTL_MS
 from tests.support.coherence.hosts import POLL_S, Host, Hosts, run, together, with_hosts
 from tests.support.coherence.locks import CUT_OFF_S, lock, tries
@@ -50,7 +51,11 @@ def test_a_counter_under_a_lock_loses_nothing(seed: int, flock: bool, waits: boo
         )
         await hosts.everywhere()
         assert await a.mounted.read(b"counter") == b"%d" % (6 * INCREMENTS)
-        assert list(hosts.rows(layout.LOCK_PREFIX)) == []
+        # Only the last host's delegation may be left, and it is given back before a session could end.
+        for _, row in hosts.rows(layout.LOCK_PREFIX):
+            _, locks = unpack(0, row.value)
+            assert all(map(is_delegation, locks))
+        await until(lambda: not list(hosts.rows(layout.LOCK_PREFIX)), SESSION_TTL_MS / 1000)
 
     with_hosts(test, seed)
 

@@ -4,7 +4,7 @@ import click
 import pytest
 
 from aspenfs.cli.aspen import aspen
-from aspenfs.durations import HOOK_FORM, VAULT_FORM, parse_duration_s
+from aspenfs.formats.durations import HOOK_FORM, VAULT_FORM, parse_duration_s
 
 FORMS_S = {"2000ms": 2, "90s": 90, "5 m": 300, "1.5h": 5400, "1h30m": 5400, "1d": 86_400, "2w": 1_209_600}
 # The command, its parameter, and how many of the parameter's units make a second. None: it stays text.

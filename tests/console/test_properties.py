@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import click
 import pytest
 
-from aspenfs.access.cli.requests import prefers_login
 from aspenfs.cli.aspen import aspen
 from aspenfs.console.guesses import commands_below
 from aspenfs.console.properties import PLACES, Property, declared_by
+from aspenfs.features.access.cli.requests import prefers_login
 
 
 @pytest.fixture(scope="module")

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 import pytest
 
 from aspenfs import errors
-from aspenfs.cli import check
+from aspenfs.cli.status import check
 from aspenfs.client.connection import ControlClient
 from aspenfs.control import keepalive
 from aspenfs.control.command import Command

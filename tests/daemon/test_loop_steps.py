@@ -10,7 +10,7 @@ import trio.testing
 
 from aspenfs.daemon.loop_steps import LOGGED_S, LoopSteps, _describe
 from aspenfs.fuse.loop import LoopHook
-from aspenfs.host import polling
+from aspenfs.host.loop import polling
 from tests.support.waiting import DEADLINE_S
 
 

@@ -3,8 +3,8 @@
 import pytest
 import trio
 
-from aspenfs.access.core.audit.sentences import sentence
 from aspenfs.control.command import holds
+from aspenfs.features.access.core.audit.sentences import sentence
 from aspenfs.features.changes.core.acts import is_relevant
 from aspenfs.features.forge.service import self_service
 from tests.support.daemon.unmounted_node import opened
@@ -14,6 +14,7 @@ READING_VERBS = {"check", "list", "show", "status"}
 UNAUDITED_FAMILIES = {
     "access",
     "audit",
+    "claim",
     "events",
     "identity",
     "lease",
@@ -68,7 +69,7 @@ def test_the_list_of_changes_has_each_audited_method_and_no_push(methods):
 
 
 def test_each_audited_method_has_a_sentence(methods):
-    """Add a new one to `access/core/audit/phrases.py`."""
+    """Add a new one to `features/access/core/audit/phrases.py`."""
     record = {"operation": "update", "path": "cluster", "result": "ok"}
     audited = [name for name, method in methods.items() if method.audited]
     assert [act for act in audited if not sentence({**record, "act": act}, str)] == []

@@ -12,9 +12,9 @@ from aspenfs import errors
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.cluster.raft.clock_rates import ClockRates, RateBounds
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.daemon.chunk_parts import ChunkParts
 from aspenfs.daemon.node import Node
 from aspenfs.daemon.status.cluster import ChunkFacts
+from aspenfs.daemon.storage.chunk_parts import ChunkParts
 from tests.support.daemon.unmounted_node import opened
 from tests.support.trio_loop import in_trio
 

@@ -11,7 +11,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.daemon import state_lock
 from aspenfs.daemon.state_lock import StateLock, holder_pid
-from aspenfs.host.paths import StateDirectory
+from aspenfs.host.state_directory.paths import StateDirectory
 
 
 @pytest.fixture

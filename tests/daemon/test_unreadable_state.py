@@ -14,7 +14,7 @@ from aspenfs.cluster.state.database import StateDb
 from aspenfs.daemon.check.node import OnlineCheck
 from aspenfs.daemon.status import document
 from aspenfs.daemon.status.damaged_rows import DamagedRows
-from aspenfs.events.service import event_stream
+from aspenfs.features.events.service import event_stream
 from aspenfs.features.forge.core import consistency_check
 from aspenfs.features.hooks.tree.files import HookFiles
 from tests.support.backup.backed_up import applied, on_a_node

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import trio
 
-from aspenfs.events.core.selection import EventSelection
-from aspenfs.events.core.stream import EventStream
+from aspenfs.features.events.core.selection import EventSelection
+from aspenfs.features.events.core.stream import EventStream
 from aspenfs.features.files.service import events
 from aspenfs.features.forge.service import events as forge_events
 from aspenfs.features.secrets.service import events as secrets_events

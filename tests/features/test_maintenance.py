@@ -7,8 +7,9 @@ import trio
 import trio.testing
 
 from aspenfs import errors
-from aspenfs.access.service.audit.trail import AuditTrail
-from aspenfs.features import Feature, access
+from aspenfs.features import Feature
+from aspenfs.features.access import feature as access
+from aspenfs.features.access.service.audit.trail import AuditTrail
 from aspenfs.features.topics import feature as topics
 
 
@@ -17,7 +18,7 @@ from aspenfs.features.topics import feature as topics
     [
         (
             access.FEATURE,
-            "aspenfs.access.core.maintenance.SecretsMaintenance.take_turn",
+            "aspenfs.features.access.core.maintenance.SecretsMaintenance.take_turn",
             errors.NoQuorum("cut off"),
             access.LOOK_S,
         ),
@@ -44,7 +45,7 @@ def test_upkeep_outlives_a_failure(
         trail = Mock(AuditTrail, batches=MagicMock(receive=trio.sleep_forever), copy_problems={})
         part = MagicMock(audit=trail, seal=AsyncMock(is_outdated=False))
         assert record.run is not None
-        without_copying = patch("aspenfs.features.access._replication", return_value=AsyncMock())
+        without_copying = patch("aspenfs.features.access.feature._replication", return_value=AsyncMock())
         with patch(work, fail_once), without_copying, trio.move_on_after(1000):
             await record.run(Mock(is_removed=bool, options={}), part)
 

@@ -9,9 +9,9 @@ import trio
 from trio.testing import MockClock
 
 from aspenfs import errors
-from aspenfs.access.service import monitor as secrets_monitor
-from aspenfs.events.core import cluster_events, journal_reader, kv_events, maintenance
-from aspenfs.events.core.stream import EventStream
+from aspenfs.features.access.service import monitor as secrets_monitor
+from aspenfs.features.events.core import cluster_events, journal_reader, kv_events, maintenance
+from aspenfs.features.events.core.stream import EventStream
 from aspenfs.features.hooks.core.delivery import DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.core.registry import HookRegistry
 from aspenfs.features.hooks.service.monitor import LAGGING_S, HooksMonitor
@@ -20,7 +20,7 @@ from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.features.topics.service.monitor import TopicsMonitor
-from aspenfs.features.warnings import RECENT_NS
+from aspenfs.monitoring.warnings import RECENT_NS
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import put
 from tests.support.cluster.member_store import Member

@@ -7,7 +7,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.fuse.write_backs import WriteBackWaits
-from aspenfs.patience import is_patient
+from aspenfs.state_machine.patience import is_patient
 
 
 def started(table, clock, *, is_hard=False):

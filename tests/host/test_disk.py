@@ -9,8 +9,8 @@ import pytest
 
 from aspenfs.host.disk import RealDisk
 from aspenfs.seams import Disk
-from aspenfs.sim.disk import SimDisk, SimulatedCrash
-from aspenfs.sim.disk_image import SECTOR
+from tools.simulator.disk import SimDisk, SimulatedCrash
+from tools.simulator.disk_image import SECTOR
 
 
 @pytest.fixture(params=["real", "simulated"])

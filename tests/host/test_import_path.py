@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.host import python_child
+from aspenfs.host.processes import python_child
 
 BIN = Path(sys.executable).parent
 
@@ -43,7 +43,7 @@ def test_an_application_that_imports_the_client_keeps_its_order(tmp_path):
 
 def test_a_python_that_ignores_the_variables_starts_children_that_do_so_too(vendor):
     script = (
-        "import subprocess; from aspenfs.host import python_child; "
+        "import subprocess; from aspenfs.host.processes import python_child; "
         "subprocess.run(**python_child.prepare('this'), check=True)"
     )
     environment = os.environ | {"PYTHONHOME": str(vendor)}

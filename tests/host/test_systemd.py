@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.host import identity, paths
+from aspenfs.host.state_directory import identity, paths
 from aspenfs.host.systemd import unit_states
 
 
@@ -23,7 +23,7 @@ def test_the_state_directory_is_read_as_systemd_reads_it(tmp_path, text):
     (tmp_path / "mnt.conf").write_text(text)
     (tmp_path / "other.conf").write_text("ASPEN_OPTIONS=noatime")
     assert unit_states(tmp_path) == {Path("/srv/a b")}
-    generator = Path(paths.__file__).parents[1] / "system/aspenfs-generator"
+    generator = Path(paths.__file__).parents[2] / "system/aspenfs-generator"
     subprocess.run(["env", f"ASPEN_CONFIGURATION_DIR={tmp_path}", "sh", generator, tmp_path], check=True)
     assert '="/srv/a b"' in (tmp_path / "aspenfs@mnt.service.d/state-directory.conf").read_text()
 

@@ -7,10 +7,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.access.core.decision import Subject, decide
-from aspenfs.access.core.logins.grant_texts import ADDITIVE, line, with_lines
-from aspenfs.access.core.policies.policy import Acl, AclPolicy
-from aspenfs.access.core.request import CallerIdentity, SecretsOperation
+from aspenfs.features.access.core.decision import Subject, decide
+from aspenfs.features.access.core.logins.grant_texts import ADDITIVE, line, with_lines
+from aspenfs.features.access.core.policies.policy import Acl, AclPolicy
+from aspenfs.features.access.core.request import CallerIdentity, SecretsOperation
 
 PATHS = ["a", "b", "a/a", "a/b", "a/b.old", "b/b", "a/b/a"]
 OPERATIONS = [SecretsOperation(word) for word in ("read", "update", "list")]

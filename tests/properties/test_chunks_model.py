@@ -8,8 +8,8 @@ from aspenfs.chunks.local.format import digest_of
 from aspenfs.chunks.local.index import PrefixIndex
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.errors import NoSpace
-from aspenfs.sim.disk import SimDisk
 from tests.support.sizes import sized
+from tools.simulator.disk import SimDisk
 
 CHUNKS = st.one_of(
     st.binary(min_size=1, max_size=40),

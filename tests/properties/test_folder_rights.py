@@ -5,13 +5,13 @@ from itertools import product
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from aspenfs.access.core.decision import Subject, decide
-from aspenfs.access.core.logins.grant_texts import line
-from aspenfs.access.core.policies.folders import includes, places_in
-from aspenfs.access.core.policies.policy import Acl, AclPolicy
-from aspenfs.access.core.request import CallerIdentity, SecretsOperation
-from aspenfs.access.service.rights.folders import rights_in
-from aspenfs.access.service.rights.ports import ActionVerdict
+from aspenfs.features.access.core.decision import Subject, decide
+from aspenfs.features.access.core.logins.grant_texts import line
+from aspenfs.features.access.core.policies.folders import includes, places_in
+from aspenfs.features.access.core.policies.policy import Acl, AclPolicy
+from aspenfs.features.access.core.request import CallerIdentity, SecretsOperation
+from aspenfs.features.access.service.rights.folders import rights_in
+from aspenfs.features.access.service.rights.ports import ActionVerdict
 
 PATHS = ["/".join(["a", *rest]) for depth in (1, 2, 3) for rest in product(["a", "ab", "c"], repeat=depth)]
 FOLDERS = ["", "a/", "+/", "c/", "a/a/", "a/+/", "+/a/"]

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.check import check_rows
-from aspenfs.access.core.maintenance import SecretsMaintenance
-from aspenfs.access.core.seal.keyholder import KeyHolder
-from aspenfs.access.core.seal.state import KEYRING
 from aspenfs.crypto.age.keys import read_identities, secret_text
 from aspenfs.crypto.age.x25519 import X25519Identity
+from aspenfs.features.access.core.check import check_rows
+from aspenfs.features.access.core.maintenance import SecretsMaintenance
+from aspenfs.features.access.core.seal.keyholder import KeyHolder
+from aspenfs.features.access.core.seal.state import KEYRING
 from aspenfs.host.system import SystemEntropy
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.faults import FAULTS, FaultyStore, Killed, give, node_of, opened_by, rekey

@@ -21,8 +21,8 @@ from aspenfs.cluster.wal.format import (
 from aspenfs.cluster.wal.log import Wal, WalFrameKind
 from aspenfs.errors import Corrupt
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
-from aspenfs.sim.disk import SimDisk, SimulatedCrash
 from tests.support.cluster.wal_driver import Driver, open_wal
+from tools.simulator.disk import SimDisk, SimulatedCrash
 
 u16 = st.integers(0, (1 << 16) - 1)
 u32 = st.integers(0, (1 << 32) - 1)

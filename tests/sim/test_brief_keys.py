@@ -7,7 +7,7 @@ import pytest
 from aspenfs.limits import MIB
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.apply import state_hash
-from aspenfs.state_machine.attribution import Writer, WritingAs
+from aspenfs.state_machine.history.attribution import Writer, WritingAs
 from aspenfs.state_machine.types import delete, put
 from tests.sim.scenario import Scenario
 

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 import pytest
 
 from aspenfs.limits import CLOCK_CLEAN_S, CLOCK_DRIFT_PPM_MAX, CLOCK_SAMPLE_S
-from aspenfs.sim.invariants import Violation
-from aspenfs.sim.scheduler import MS
 from tests.sim.scenario import Scenario, value
+from tools.simulator.invariants import Violation
+from tools.simulator.scheduler import MS
 
 FOUND_MS = 10 * CLOCK_SAMPLE_S * 1_000
 CLEAN_MS = 3 * CLOCK_CLEAN_S * 1_000

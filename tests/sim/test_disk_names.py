@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from aspenfs.host.disk import RealDisk
-from aspenfs.sim.disk import SimDisk
+from tools.simulator.disk import SimDisk
 
 
 @pytest.mark.parametrize(

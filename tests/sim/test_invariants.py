@@ -5,9 +5,9 @@ from collections.abc import Callable, Sequence
 import pytest
 
 from aspenfs.cluster.raft.types import Configuration, Entry, EntryKind, HardState, Role
-from aspenfs.sim.invariants import Invariants, Violation
-from aspenfs.sim.state import SimState
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
+from tools.simulator.invariants import Invariants, Violation
+from tools.simulator.state import SimState
 
 ALONE, VOTED = Configuration((1,)), HardState(2, 1)
 LOG = [Entry(2, index, EntryKind.NORMAL, b"") for index in (1, 2, 3)]

@@ -18,17 +18,17 @@ from aspenfs.cluster.raft.node import Raft
 from aspenfs.cluster.raft.replica import Replica
 from aspenfs.cluster.raft.types import RaftLimits, Role
 from aspenfs.limits import ELECTION_TICKS, TICK_MS, WATCH_BUFFER_BATCHES
-from aspenfs.sim import client_requests, network
-from aspenfs.sim.consistency.revisions import LogChange, WatchRecord, check_resumed
-from aspenfs.sim.faults import FaultMix
-from aspenfs.sim.process import SimProcess
-from aspenfs.sim.scheduler import MS
-from aspenfs.sim.simulation import plan, run
-from aspenfs.sim.threads import SimTask
 from aspenfs.state_machine import types
 from aspenfs.state_machine.types import Batch, TxnResult
 from tests.sim.scenario import NO_QUORUM, Answer, Scenario, value
 from tests.support.sizes import sized
+from tools.simulator import client_requests, network
+from tools.simulator.consistency.revisions import LogChange, WatchRecord, check_resumed
+from tools.simulator.faults import FaultMix
+from tools.simulator.process import SimProcess
+from tools.simulator.scheduler import MS
+from tools.simulator.simulation import plan, run
+from tools.simulator.threads import SimTask
 
 ELECTION_MS = ELECTION_TICKS * TICK_MS
 SMALL: dict[str, Any] = {  # for small segments of the log

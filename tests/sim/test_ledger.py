@@ -5,9 +5,9 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs.features.files.core import layout
-from aspenfs.sim.invariants import Violation
-from aspenfs.sim.workloads.delegation_checks import AcceptedTxnRecord, DelegationChecker
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Event, Record
+from tools.simulator.invariants import Violation
+from tools.simulator.workloads.delegation_checks import AcceptedTxnRecord, DelegationChecker
 
 KEY, UNMARKED = layout.inode_key(7), Record(bytes(256), 1, 1, 1, 0, 0, NO_ATTRIBUTES)
 

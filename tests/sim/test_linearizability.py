@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from aspenfs.sim.consistency.history import NEVER, CallHistory, HistoryOperation, UniqueValues, load, save
-from aspenfs.sim.consistency.linearizability import check, partition
-from aspenfs.sim.consistency.models import (
+from tools.simulator.consistency.history import NEVER, CallHistory, HistoryOperation, UniqueValues, load, save
+from tools.simulator.consistency.linearizability import check, partition
+from tools.simulator.consistency.models import (
     UNKNOWN,
     AppendListModel,
     DirectoryModel,

@@ -9,10 +9,10 @@ from aspenfs import errors
 from aspenfs.cluster.raft.configuration_changes import ChangeKind, ConfigurationChange, MemberChange
 from aspenfs.cluster.raft.types import Configuration
 from aspenfs.cluster.wal.log import Wal
-from aspenfs.sim.disk import SimulatedCrash
-from aspenfs.sim.invariants import Violation
 from aspenfs.state_machine import levels, types
 from tests.sim.scenario import Scenario
+from tools.simulator.disk import SimulatedCrash
+from tools.simulator.invariants import Violation
 
 
 @pytest.mark.parametrize("fault", [SimulatedCrash(), errors.NoSpace("full"), errors.SyncFailed("lost")])

@@ -1,7 +1,7 @@
 """The checks of answers and watches against the log: each way of being wrong is named."""
 
-from aspenfs.sim.consistency.history import NEVER
-from aspenfs.sim.consistency.revisions import (
+from tools.simulator.consistency.history import NEVER
+from tools.simulator.consistency.revisions import (
     LogChange,
     RevisionedCall,
     WatchRecord,

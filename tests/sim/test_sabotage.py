@@ -8,11 +8,11 @@ from dataclasses import replace
 
 import pytest
 
-from aspenfs.sim.invariants import Violation
-from aspenfs.sim.sabotage import SABOTAGES, search
-from aspenfs.sim.scheduler import SECOND
 from tests.sim.scenario import Scenario
 from tests.support.sizes import long_only
+from tools.simulator.invariants import Violation
+from tools.simulator.sabotage import SABOTAGES, search
+from tools.simulator.scheduler import SECOND
 
 pytestmark = pytest.mark.timeout(600)  # up to a quarter of a minute of one core
 

@@ -5,9 +5,9 @@ More of the same: `tools/stress simulate --seeds 1-10000`. A seed that once fail
 
 import pytest
 
-from aspenfs.sim.sabotage import SABOTAGES, adjusted
-from aspenfs.sim.simulation import SimPlan, plan, run
 from tests.support.sizes import sized
+from tools.simulator.sabotage import SABOTAGES, adjusted
+from tools.simulator.simulation import SimPlan, plan, run
 
 STEPS = 4_000
 SEEDS = sized(8, long=240)

@@ -10,13 +10,13 @@ import pytest
 
 from aspenfs.cluster.raft.messages import Message, MessageType
 from aspenfs.cluster.raft.types import Configuration, StatePosition
-from aspenfs.sim.cluster import SimCluster, format_message
-from aspenfs.sim.faults import KINDS, UPGRADE, FaultMix
-from aspenfs.sim.sabotage import SABOTAGES, adjusted
-from aspenfs.sim.scheduler import MS
-from aspenfs.sim.simulation import SimPlan, describe, plan, run, shrink
-from aspenfs.sim.workloads.key_value import KvMix
 from tests.support.sizes import long_only, sized
+from tools.simulator.cluster import SimCluster, format_message
+from tools.simulator.faults import KINDS, UPGRADE, FaultMix
+from tools.simulator.sabotage import SABOTAGES, adjusted
+from tools.simulator.scheduler import MS
+from tools.simulator.simulation import SimPlan, describe, plan, run, shrink
+from tools.simulator.workloads.key_value import KvMix
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -47,7 +47,7 @@ def test_course_of_events_does_not_depend_on_hashes() -> None:
     program = (
         "import logging; logging.disable(logging.CRITICAL)\n"
         "from tests.sim.test_simulation import everything\n"
-        "from aspenfs.sim.simulation import run\n"
+        "from tools.simulator.simulation import run\n"
         "print([run(everything(seed, 1500)).transcript for seed in (5, 6, 7)])"
     )
     outputs = set()

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from aspenfs.sim.faults import FaultMix
-from aspenfs.sim.scheduler import MS
-from aspenfs.sim.simulation import plan, run
 from tests.support.sizes import long_only
+from tools.simulator.faults import FaultMix
+from tools.simulator.scheduler import MS
+from tools.simulator.simulation import plan, run
 
 FAULTS = FaultMix(("crash_in_deletion",) * 2 + ("add", "partition"), 700 * MS, voters_min=2)
 FIRST_SEED = 7  # earlier seeds miss a figure; a stale number only costs time

@@ -6,21 +6,21 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from aspenfs.events.core import journal_reader
-from aspenfs.events.core.envelope import StreamEvent, StreamPosition
+from aspenfs.features.events.core import journal_reader
+from aspenfs.features.events.core.envelope import StreamEvent, StreamPosition
 from aspenfs.features.topics.core import retention
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.parking import Parking
 from aspenfs.features.topics.core.queue_retention import _TrimStep
-from aspenfs.sim.invariants import Violation
-from aspenfs.sim.scheduler import RandomStreams
-from aspenfs.sim.simulation import plan, run
-from aspenfs.sim.workloads.journal import JournalWorkload
-from aspenfs.sim.workloads.services import SimClientTasks
-from aspenfs.sim.workloads.topics import TopicWorkload
 from aspenfs.state_machine import levels
 from tests.sim.scenario import Scenario
 from tests.support.sizes import long_only, sized
+from tools.simulator.invariants import Violation
+from tools.simulator.scheduler import RandomStreams
+from tools.simulator.simulation import plan, run
+from tools.simulator.workloads.journal import JournalWorkload
+from tools.simulator.workloads.services import SimClientTasks
+from tools.simulator.workloads.topics import TopicWorkload
 
 SEEDS, STEPS = [2, 3, 5], 15_000
 

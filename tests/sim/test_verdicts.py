@@ -6,14 +6,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from aspenfs.events.core import journal_reader
-from aspenfs.events.core.envelope import GAP, StreamEvent
+from aspenfs.features.events.core import journal_reader
+from aspenfs.features.events.core.envelope import GAP, StreamEvent
 from aspenfs.features.topics.core import check as checking
 from aspenfs.features.topics.core import rows
-from aspenfs.sim.consistency.revisions import LogChange
-from aspenfs.sim.invariants import Violation
-from aspenfs.sim.simulation import Simulation, plan, run
-from aspenfs.sim.workloads import journal, retention
+from tools.simulator.consistency.revisions import LogChange
+from tools.simulator.invariants import Violation
+from tools.simulator.simulation import Simulation, plan, run
+from tools.simulator.workloads import journal, retention
 
 
 @pytest.fixture(scope="module")

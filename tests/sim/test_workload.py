@@ -6,11 +6,11 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
-from aspenfs.sim import client_requests
-from aspenfs.sim.scheduler import RandomStreams
-from aspenfs.sim.workloads.key_value import KvMix, KvWorkload
 from aspenfs.state_machine.watch import Watcher
 from tests.sim.scenario import Scenario
+from tools.simulator import client_requests
+from tools.simulator.scheduler import RandomStreams
+from tools.simulator.workloads.key_value import KvMix, KvWorkload
 
 
 @pytest.mark.parametrize(("first", "unknown"), [(errors.Overloaded(), 0), (errors.OutcomeUnknown(), 1)])

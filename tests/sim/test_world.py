@@ -6,14 +6,14 @@ from collections.abc import Callable
 
 import pytest
 
-from aspenfs.sim import network
-from aspenfs.sim.clock import SimClock
-from aspenfs.sim.disk import SimDisk, SimFile, SimulatedCrash
-from aspenfs.sim.network import LinkQuality, SimNetwork
-from aspenfs.sim.scheduler import MS, SECOND, RandomStreams, SimScheduler, log_uniform
-from aspenfs.sim.state import SimState
-from aspenfs.sim.threads import SimSignal, SimTask, SyncThread
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Record
+from tools.simulator import network
+from tools.simulator.clock import SimClock
+from tools.simulator.disk import SimDisk, SimFile, SimulatedCrash
+from tools.simulator.network import LinkQuality, SimNetwork
+from tools.simulator.scheduler import MS, SECOND, RandomStreams, SimScheduler, log_uniform
+from tools.simulator.state import SimState
+from tools.simulator.threads import SimSignal, SimTask, SyncThread
 
 # --- time and chance ---
 

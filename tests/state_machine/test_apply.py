@@ -12,7 +12,8 @@ from aspenfs.limits import (
     DEDUP_S,
     TXN_DELETED_KEYS_MAX,
 )
-from aspenfs.state_machine import commands, history, keys, leases
+from aspenfs.state_machine import commands, keys, leases
+from aspenfs.state_machine.history import history
 from aspenfs.state_machine.types import append, delete, delete_range, merge, put
 from tests.support.state_machine.entries import Log
 

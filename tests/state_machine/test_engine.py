@@ -12,7 +12,7 @@ from aspenfs.limits import HISTORY_REVISIONS, LEASE_EXPIRE_MAX, STEP_KEYS_MAX
 from aspenfs.state_machine import commands, keys
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
-from aspenfs.state_machine.history_size import HistorySize
+from aspenfs.state_machine.history.history_size import HistorySize
 from aspenfs.state_machine.memory_state import MemoryState
 from aspenfs.state_machine.types import put
 from tests.support.state_machine.entries import run, settle

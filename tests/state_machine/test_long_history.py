@@ -8,21 +8,13 @@ import trio
 
 from aspenfs import errors
 from aspenfs.limits import MIB
-from aspenfs.state_machine import (
-    endings,
-    history,
-    history_size,
-    keys,
-    levels,
-    past_values,
-    ranges,
-    retention,
-)
-from aspenfs.state_machine.attribution import Writer, WritingAs
+from aspenfs.state_machine import keys, levels, ranges
 from aspenfs.state_machine.engine import Engine
-from aspenfs.state_machine.history_size import HistorySize
+from aspenfs.state_machine.history import endings, history, history_size, past_values, retention
+from aspenfs.state_machine.history.attribution import Writer, WritingAs
+from aspenfs.state_machine.history.history_size import HistorySize
+from aspenfs.state_machine.history.recent_keys import recent_keys
 from aspenfs.state_machine.memory_state import MemoryState
-from aspenfs.state_machine.recent_keys import recent_keys
 from aspenfs.state_machine.types import delete, merge, put, set_attributes
 from tests.support.sizes import sized
 from tests.support.state_machine.entries import run, settle

@@ -24,7 +24,8 @@ from typing import Final
 
 import pytest
 
-from aspenfs.host import accounts, mount_table, paths
+from aspenfs.host import accounts, mount_table
+from aspenfs.host.state_directory import paths
 
 # Settings of aspenfs, of the programs that the tests run, and of the user's session.
 _DROPPED: Final = re.compile(

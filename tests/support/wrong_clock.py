@@ -2,13 +2,16 @@
 
 from types import SimpleNamespace
 
-from aspenfs.cluster_time import ClusterClock
+from aspenfs.state_machine.clocks.cluster_time import ClusterClock, agreed_clock
 
 YEAR_NS = 365 * 86_400 * 10**9
 
 
-def a_year_ahead(true_clock, voter_count=2):
-    """With two voters no majority agrees on the time. With three, the others outvote this member."""
+def a_year_ahead(true_clock, voter_count=2, *, has_compared=True):
+    """With two voters no majority agrees on the time. With three, the others outvote this member.
+
+    Unless it `has_compared`, the member learns of the others' time only when it asks them, as after a jump.
+    """
 
     def note_others():
         for node in voters[1:]:
@@ -23,5 +26,11 @@ def a_year_ahead(true_clock, voter_count=2):
     )
     clock = ClusterClock(host)
     clock.join(1, lambda: voters, ask_members)
-    note_others()
+    if has_compared:
+        note_others()
     return clock
+
+
+def just_jumped(true_clock, voter_count=3):
+    """Returns the clock for requests of a member that has not yet compared its wrong time."""
+    return agreed_clock(a_year_ahead(true_clock, voter_count, has_compared=False))

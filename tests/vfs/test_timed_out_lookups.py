@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
-from aspenfs.host.callers import CALLERS
+from aspenfs.host.processes.callers import CALLERS
 from aspenfs.vfs.timed_out_lookups import TimedOutLookups
 
 TREE, FOLDER, KEY = 2, 3, 4

@@ -77,7 +77,7 @@ class Scene:
 
 def at_bound(limit: int, test: Callable[[Scene], Awaitable[None]]) -> None:
     async def main() -> None:
-        front = HttpServer(lambda: [Route("/", sized, methods=["POST"])], limit)
+        front = HttpServer(routes=lambda: [Route("/", sized, methods=["POST"])], connections_max=limit)
         await front._load()
         async with AsyncExitStack() as stack, trio.open_nursery() as nursery:
             await test(Scene(front, await nursery.start(front.serve_tcp, "127.0.0.1:0"), clock, stack))

@@ -23,7 +23,7 @@ async def test_a_connection_that_fails_is_logged_and_gives_its_place_back(
     connections, (ours, theirs) = ConnectionLimiter("tcp", 1), trio.socket.socketpair()
     with ours:
         await connections.admit(client := HttpConnection(trio.SocketStream(theirs), HttpPeer()))
-        await HttpServer(Mock(side_effect=KeyError))._serve_client(client, connections, None)
+        await HttpServer(routes=Mock(side_effect=KeyError))._serve_client(client, connections, None)
         assert await ours.recv(1) == b""
     assert connections.figures()["connections"] == 0
     assert [record.levelno for record in caplog.records] == [logging.ERROR]
@@ -41,7 +41,7 @@ async def test_a_path_too_long_for_the_socket_does_not_stop_the_mount(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with trio.open_nursery() as nursery:
-        await HttpServer(list).start(nursery, str(tmp_path / ("a" * 108)), None, None, None)
+        await HttpServer(routes=list).start(nursery, str(tmp_path / ("a" * 108)), None, None, None)
     assert "path is too long (limit 107 bytes)" in caplog.text
 
 

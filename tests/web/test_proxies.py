@@ -3,7 +3,7 @@
 import pytest
 
 from aspenfs import errors
-from aspenfs.daemon.mount_options import MountOptions, parse_mount
+from aspenfs.daemon.options.mount_options import MountOptions, parse_mount
 from aspenfs.web.connection import HttpPeer
 from aspenfs.web.proxies import TrustedProxies
 

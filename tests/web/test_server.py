@@ -129,7 +129,7 @@ def test_a_port_in_use_is_named() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         with pytest.raises(Busy, match=f"127.0.0.1:{port}"):
-            trio.run(HttpServer(routes).serve_tcp, f"127.0.0.1:{port}")
+            trio.run(HttpServer(routes=routes).serve_tcp, f"127.0.0.1:{port}")
 
 
 def test_a_web_socket_is_refused() -> None:
@@ -202,7 +202,7 @@ def state():
             [(logger.handlers, logger.level) for logger in loggers])
 async def main():
     async with trio.open_nursery() as nursery:
-        port = await nursery.start(HttpServer(list).serve_tcp, "127.0.0.1:0")
+        port = await nursery.start(HttpServer(routes=list).serve_tcp, "127.0.0.1:0")
         before = state()
         assert not [name for name in sys.modules if name.startswith(("h11", "starlette"))]
         async with await trio.open_tcp_stream("127.0.0.1", port) as stream:

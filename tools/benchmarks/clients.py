@@ -30,11 +30,11 @@ import trio
 
 from aspenfs.cluster.peers import frames
 from aspenfs.cluster.peers.frames import PeerFrameType
-from aspenfs.daemon.cache_expiry import TICK_S
+from aspenfs.daemon.mount.cache_expiry import TICK_S
 from aspenfs.features.client_mounts.core import credentials
 from aspenfs.features.client_mounts.core.export import SECRETS, Export
 from aspenfs.features.client_mounts.core.protocol import FRAME_BYTES_MAX, Attach, Notice
-from aspenfs.features.client_mounts.service import dial
+from aspenfs.features.client_mounts.service.client import dial
 from aspenfs.features.client_mounts.tree.cache import SECRET_S
 from tests.support.mount import releases
 from tests.support.mount.clients import ClientHost, make_export, open_secrets

@@ -24,7 +24,7 @@ import trio
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.features.kv.tree.attributes import stamp
 from aspenfs.limits import HISTORY_REVISIONS
-from aspenfs.state_machine.attribution import Writer, WritingAs
+from aspenfs.state_machine.history.attribution import Writer, WritingAs
 from aspenfs.state_machine.types import Operation, delete, put
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.state_machine.subject import FakeClock, FakeEntropy

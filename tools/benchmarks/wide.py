@@ -1,4 +1,4 @@
-"""Measures how some 140 everyday operations grow with the data, and ranks the worst.
+"""Measures how some 170 everyday operations grow with the data, and ranks the worst.
 
     tools/bench wide --only keys refs --scales 10,100
     tools/bench wide --only "large-key:changes" "files:trash list" --scales 10 --against 0.11.0
@@ -48,6 +48,7 @@ SUITES: Final = {
     "keys": Suite(keys.many_keys, 1000),
     "flat-keys": Suite(keys.flat_keys, 1000),
     "key-folders": Suite(keys.key_folders, 100),
+    "key-releases": Suite(keys.key_releases, 10),
     "large-key": Suite(keys.large_key, 24),
     "secrets": Suite(secrets.many_secrets, 100),
     "secret-folders": Suite(secrets.secret_folders, 30),
@@ -55,12 +56,15 @@ SUITES: Final = {
     "certificates": Suite(secrets.certificates, 30),
     "people": Suite(secrets.people, 30),
     "files": Suite(files.many_files, 500),
+    "full-node": Suite(files.full_node, 500),
+    "kept-files": Suite(files.kept_files, 100),
     "one-file": Suite(files.one_file, 300),
     "refs": Suite(forge.refs, 100),
     "commits": Suite(forge.commits, 300),
     "repositories": Suite(forge.repositories, 10),
     "topics": Suite(topics.topics, 10),
     "client-mount": Suite(clients.client_mount, 100),
+    "shares": Suite(clients.shares, 3),
     "clients": Suite(clients.many_clients, 10),
 }
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
 
-from aspenfs.cli.install_system import CONFIGURATION, LINKS, copies, debian_path
+from aspenfs.cli.installation.install_system import CONFIGURATION, LINKS, copies, debian_path
 
 CHECKOUT = Path(__file__).parents[2]
 CURRENT = "usr/lib/aspenfs/current"  # postinst makes this link

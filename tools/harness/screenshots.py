@@ -123,6 +123,8 @@ def main() -> None:
         camera = Camera(browser, url, directory)
         sign_in(camera, password)
         camera.save("start.png", "Recent activity")
+        camera.open("/~files/team")
+        camera.save("files.png", "budget.csv")
         review_the_patch(camera)
         read_the_secret(camera)
         invite_a_colleague(camera)

@@ -5,8 +5,8 @@
 A condition is dropped by giving it the value with which it no longer decides: true in an `and`, false in an
 `or` or a `while`, and each of the two if it stands alone. It is still evaluated, so `:=` binds its name.
 
-The call of a guard (`guard_calls.py`) is dropped too. A guard that refuses is skipped, and a guard of the
-majority's time gets a clock that no other member has confirmed.
+The call of a guard (`guard_calls.py`) is dropped too. A guard that refuses is skipped, also in a `with`,
+and a guard of the majority's time gets a clock that no other member has confirmed.
 
 Assertions get no faults, and neither does code outside functions, which has run before a test begins.
 """
@@ -91,8 +91,10 @@ class _Rewriter(ast.NodeTransformer):
         match node:
             case ast.Assert():
                 return node
-            case ast.Expr() if guard_calls.names_of(node) & guard_calls.REFUSING_GUARDS:
+            case ast.Expr() if guard_calls.is_refusing_guard(node.value):
                 return self._refusing_guard(node)
+            case ast.withitem(optional_vars=None) if guard_calls.is_refusing_guard(node.context_expr):
+                return self._entered_guard(node)
             case ast.Name(id=name) if name in self._clock_guards:  # it may be an argument of `partial`
                 return _switch_call("clock_guard", node, self._add(node, f"the guard `{name}` is dropped"))
             case _ if not self._changes_conditions:
@@ -119,6 +121,13 @@ class _Rewriter(ast.NodeTransformer):
         is_called = ast.Name("_mutant_is_called")
         switch = ast.withitem(_switch_call("refusing_guard", ast.Constant(number)), is_called)
         return ast.With([switch], [ast.If(is_called, [statement], [])], lineno=statement.lineno)
+
+    def _entered_guard(self, item: ast.withitem) -> ast.withitem:
+        """Returns `entered_guard(lambda: CALL, NUMBER)`."""
+        number = self._add(item.context_expr, f"the guard `{ast.unparse(item.context_expr)}` is dropped")
+        self.generic_visit(item)
+        call = ast.Lambda(ast.arguments(), item.context_expr)
+        return ast.withitem(_switch_call("entered_guard", call, number))
 
     def _condition(self, node: ast.expr, dropped_as: tuple[bool, ...]) -> ast.expr:
         """Gives faults to each part of a condition. `dropped_as` has the values that drop the whole of it."""

@@ -7,7 +7,7 @@ daemons and commands that a test starts have the same fault, and their condition
 import mmap
 import operator
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
@@ -64,6 +64,13 @@ def refusing_guard(number: int) -> Iterator[bool]:
     except Exception:
         _mark(number, differs=True)
         raise
+
+
+@contextmanager
+def entered_guard(guard: Callable[[], AbstractContextManager[object]], number: int) -> Iterator[None]:
+    """Stands for a guard in a `with`. Any error of the block may be that guard's."""
+    with refusing_guard(number) as is_called, guard() if is_called else nullcontext():
+        yield
 
 
 def clock_guard(guard: Callable[..., Any], number: int) -> Callable[..., Any]:

@@ -4,7 +4,8 @@ import inspect
 import re
 from collections.abc import Iterator
 
-from aspenfs.host import conditions, recurring
+from aspenfs.host.loop import recurring
+from aspenfs.monitoring import conditions
 from tools.reference_pages.markdown import escaped, prose, table
 
 

@@ -3,8 +3,8 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
-from aspenfs.access.core import routes as access
-from aspenfs.access.core.schema import ANY, ApiRoute, Fields
+from aspenfs.features.access.core import routes as access
+from aspenfs.features.access.core.schema import ANY, ApiRoute, Fields
 from aspenfs.features.etcd.core.messages import METHODS
 from aspenfs.features.etcd.service.gateway import _PATHS as ETCD_PATHS
 from aspenfs.features.forge.core.short_urls import OWN_SEGMENTS
@@ -47,6 +47,7 @@ _SITE = {
     "/changes": "the changes of keys, secrets and branches, with their writers",
     "/people /people/{id} /groups /audit": "identities with their credentials, groups, and the audit trail",
     "/secrets /secrets/{path*} /keys /keys/{key*}": "[secrets and keys](secrets.md#web-pages)",
+    "/~files /~files/{share} /~files/{share}/{path*}": "[the files of shares](shares.md#in-the-browser)",
     "/invitation /invitation/accept": "where the holder of a link chooses a password",
     "/second-factor": "your second factor",
     "/topics /topics/{topic} /topics/{topic}/{group}": "topics and consumer groups",

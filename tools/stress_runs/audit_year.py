@@ -15,10 +15,10 @@ from pathlib import Path
 
 import trio
 
-from aspenfs.access.core.audit.records import AuditRecord, TrailHeads, hash_path
-from aspenfs.access.service.audit.condensed import FILE_BYTES_MIN, condensed_files
-from aspenfs.access.service.audit.pages import AuditQuery, read_page
-from aspenfs.access.service.audit.trail import AuditTrail
+from aspenfs.features.access.core.audit.records import AuditRecord, TrailHeads, hash_path
+from aspenfs.features.access.service.audit.condensed import FILE_BYTES_MIN, condensed_files
+from aspenfs.features.access.service.audit.pages import AuditQuery, read_page
+from aspenfs.features.access.service.audit.trail import AuditTrail
 from aspenfs.limits import AUDIT_FILE_BYTES, AUDIT_FILES_MAX
 from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.state_machine.subject import FakeClock, FakeEntropy

@@ -25,7 +25,7 @@ from pathlib import Path
 
 from aspenfs.limits import UNSEAL_MAJORITY_S
 from tools.harness.dispatch import ROOT
-from tools.stress_runs import at_login, production, reboots
+from tools.stress_runs import at_login, production, reboots, rolling_upgrade
 from tools.stress_runs.container import BOOT_S, Container, add_root_arguments, prepare_root
 
 UNIT = "aspenfs@mnt-aspen.service"
@@ -551,9 +551,9 @@ STEPS: dict[str, Callable[[Container], None]] = {
 } | {"at-login": at_login.check}
 
 
+OF_PACKAGES = {"upgrade": rolling_upgrade.check, "reboots": reboots.check}
 ABOUT = {
-    name: step.__doc__
-    for name, step in {"production": production.check, **STEPS, "reboots": reboots.check}.items()
+    name: step.__doc__ for name, step in {"production": production.check, **STEPS, **OF_PACKAGES}.items()
 }
 
 
@@ -608,9 +608,12 @@ def run_on(root: Path, packages: reboots.PackagedRoots, arguments: argparse.Name
         if name == "production":
             with production.hosts(root) as boxes:
                 is_passed = passes(name, production.check, *boxes)
+        elif name == "upgrade":
+            with production.hosts(packages.with_last_release) as boxes:
+                is_passed = passes(name, rolling_upgrade.check, *boxes)
         elif name == "reboots":
             plan = reboots.Plan(arguments.seed, arguments.reboots, arguments.gap)
-            with production.hosts(packages.with_last_release(), "abc") as boxes:
+            with production.hosts(packages.with_last_release, "abc") as boxes:
                 is_passed = passes(name, partial(reboots.check, plan), *boxes)
         else:
             with closing(Container()) as box:

@@ -15,7 +15,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from urllib.parse import urlencode
 
-from aspenfs.cli.install_system import SYSTEM_FILES
+from aspenfs.cli.installation.install_system import SYSTEM_FILES
 from aspenfs.daemon.status.metrics import SUCCESSORS
 from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port

@@ -15,6 +15,7 @@ import time
 from contextlib import closing
 from pathlib import Path
 
+from aspenfs.host.installation import releases
 from tests.support import history
 from tests.support.mount.mounting import BIN, ROOT
 from tests.support.waiting import wait_for
@@ -303,17 +304,20 @@ def refused_upgrade(host: Host) -> None:
         runuser -l ann -c 'aspen init own ~/mnt --listen 127.0.0.1:7421'
         systemd-run --quiet writer /mnt/aspen
         systemd-run --quiet --uid=ann writer /home/ann/mnt
-        runuser -u ann -- sh -c 'echo "# nobody" | iconv -t UTF-16 > {ANNS_STATE}/backup-recipients'
     """)
+    # This process passes for a keeper of release 0.4.0, since it has no handler for SIGHUP.
+    host.sh("systemd-run --quiet --unit old-keeper --uid=ann sh -c 'sleep infinity; :' aspenfs.cli.keeper")
+    keeper_pid = host.sh(f"cat {ANNS_STATE}/keeper.pid")
+    host.sh(f"echo {host.box.show('old-keeper', 'MainPID')} > {ANNS_STATE}/keeper.pid")
     host.wait_until("[ -s /mnt/aspen/files/lines ] && runuser -u ann -- test -s /home/ann/mnt/files/lines")
     said = host.sh("! apt-get --yes --quiet install --no-install-recommends /root/new.deb")
     assert "REFUSED for the mount of ann" in said, said
-    assert "backup-recipients" in said, said
+    assert releases.OLD_MOUNT in said, said
     assert "REFUSED for the mount of root" not in said, said
     assert host.sh("dpkg --audit; dpkg --verify aspenfs") == ""
     assert host.sh("ls /usr/lib/aspenfs").split() == ["builds", "current", "packaged"]
     assert history.PREVIOUS in host.sh("aspen --version")
-    host.sh(f"rm {ANNS_STATE}/backup-recipients")
+    host.sh(f"echo {keeper_pid} > {ANNS_STATE}/keeper.pid; systemctl stop old-keeper")
 
 
 def change_of_release(host: Host) -> None:

@@ -58,8 +58,9 @@ class PackagedRoots:
     def with_checkout(self) -> Path:
         return self._install("checkout", self._new_package, "ca-certificates")
 
+    @cached_property
     def with_last_release(self) -> Path:
-        """Returns a root that also has nginx and sshd, and the checkout's package as /root/new.deb."""
+        """A root that also has nginx and sshd, and the checkout's package as /root/new.deb."""
         old_package = package.build_release(LAST_RELEASE, str(self._scratch), self._builder)
         root = self._install("release", old_package, "nginx openssh-server e2fsprogs")
         shutil.copy(self._new_package, root / "root/new.deb")

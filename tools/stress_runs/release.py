@@ -17,7 +17,7 @@ from tools.harness import steps
 from tools.harness.dispatch import ROOT
 
 MINUTES: Final = 75
-ALONE: Final = "ci"  # it comes first, and keeps two cores busy for 20 to 45 minutes
+ALONE: Final = "ci"  # it comes first, since it keeps two cores busy
 JOBS: Final = 2  # for the other steps
 # The longest come first, so that none of them is left to run alone at the end. A seed of the model takes
 # 0.6 s of CPU time, one of the simulator up to 3 s, and a sequence of savers up to 0.2 s.

@@ -17,7 +17,8 @@ from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.cluster.state import longkeys
 from aspenfs.cluster.state.read_view import ReadView
 from aspenfs.limits import KIB
-from aspenfs.state_machine import rows, snapshots
+from aspenfs.state_machine import rows
+from aspenfs.state_machine.history import snapshots
 from aspenfs.state_machine.types import prefix_end
 
 NO_END: Final = b""  # the `end` of the last block

@@ -27,7 +27,7 @@ from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.cluster.state.read_view import ReadView
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.protocol import decode_error, encode_error
-from aspenfs.host import children, python_child
+from aspenfs.host.processes import children, python_child
 from aspenfs.limits import TRANSFER_AGE_MAX_S
 from aspenfs.seams import Clock, Entropy
 

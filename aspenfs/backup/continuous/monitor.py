@@ -11,9 +11,9 @@ from aspenfs.backup.continuous.access import reworded
 from aspenfs.backup.continuous.rows import BackupSettings, RunRecord
 from aspenfs.backup.continuous.service import ContinuousBackups
 from aspenfs.backup.continuous.target import NEW_PREFIX
-from aspenfs.host import conditions
-from aspenfs.host.conditions import HOST, Finding
-from aspenfs.host.display import utc
+from aspenfs.formats.display import utc
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.conditions import HOST, Finding
 
 _LATE_S: Final = 600  # beyond the interval: enough for a takeover and its listing
 _FIRST_RUN_S: Final = 86_400  # the first point uploads everything

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 import trio
 
-from aspenfs.host import children
+from aspenfs.host.processes import children
 
 _LENGTH_BYTES: Final = 4
 

@@ -48,8 +48,8 @@ from aspenfs.chunks.rpc import address_in, login_in
 from aspenfs.cluster.members.manager import MemberManager
 from aspenfs.cluster.members.overview import name_of
 from aspenfs.control.command import Call, Command, Handler
-from aspenfs.host.display import utc
-from aspenfs.host.setting import DEFAULT, Setting, settings_of
+from aspenfs.formats.display import utc
+from aspenfs.monitoring.setting import DEFAULT, Setting, settings_of
 
 _SECRET_BYTES: Final = 32
 _MARK_BYTES: Final = 16

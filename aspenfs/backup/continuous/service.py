@@ -20,8 +20,8 @@ from aspenfs.backup.continuous.member import Assignment, BackedUpNode, MemberRun
 from aspenfs.backup.continuous.pipe import RunProgress
 from aspenfs.backup.continuous.rows import BackupSettings, RunRecord
 from aspenfs.backup.recipients import ClusterRecipients
-from aspenfs.host import recurring
-from aspenfs.host.shared_timer import poll
+from aspenfs.host.loop import recurring
+from aspenfs.host.loop.shared_timer import poll
 from aspenfs.seams import PeerRequests
 
 log = logging.getLogger(__name__)

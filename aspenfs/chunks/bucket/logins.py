@@ -12,7 +12,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.chunks.bucket.port import BucketAddress
-from aspenfs.host import identity
+from aspenfs.host.state_directory import identity
 
 FILE_NAME: Final = "logins.json"
 ENDPOINT: Final = "AWS_ENDPOINT_URL"  # only in the login of a host that uses another address than the cluster

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from aspenfs import errors
 from aspenfs.chunks.bucket.port import Bucket
 from aspenfs.chunks.bucket.settings import BucketPlace
-from aspenfs.host.identity import NodeIdentity
+from aspenfs.host.state_directory.identity import NodeIdentity
 from aspenfs.seams import Entropy
 
 MARKER: Final = "owner"

@@ -29,10 +29,10 @@ from aspenfs.chunks.objects import generations, rows
 from aspenfs.chunks.objects.catalog import PAGE_PAUSE_S, PAGE_ROWS, TRANSIENT_ERRORS, ObjectCatalog, points_at
 from aspenfs.chunks.objects.rows import Manifest
 from aspenfs.chunks.replication.replicator import ChunkReplicator
-from aspenfs.cluster_time import verdict_of
 from aspenfs.limits import OBJECT_GRACE_S, OBJECT_QUEUE_MAX, OBJECT_UPLOADS_MAX
 from aspenfs.seams import Clock
 from aspenfs.state_machine import types as kv
+from aspenfs.state_machine.clocks.cluster_time import verdict_of
 from aspenfs.state_machine.types import Compare, Record
 
 logger = logging.getLogger(__name__)

@@ -15,7 +15,8 @@ from aspenfs import errors
 from aspenfs.chunks.core.locations import Location, location_in
 from aspenfs.chunks.core.references import count_in
 from aspenfs.chunks.objects.catalog import ObjectCatalog
-from aspenfs.host import conditions, identity
+from aspenfs.host.state_directory import identity
+from aspenfs.monitoring import conditions
 
 FILE_NAME: Final = "lost-chunks"
 _KEPT_MAX: Final = 1_024  # `aspen check` finds the others

@@ -31,10 +31,10 @@ from aspenfs.chunks.objects.reader import UNREAD_S, ObjectReader
 from aspenfs.chunks.objects.uploader import ObjectUploader
 from aspenfs.chunks.replication.push import Recipients
 from aspenfs.chunks.replication.replicator import ChunkReplicator
-from aspenfs.cluster_time import verdict_of
-from aspenfs.host import recurring
+from aspenfs.host.loop import recurring
 from aspenfs.limits import OBJECT_CHUNKS_MAX, OBJECT_GRACE_S, OBJECT_QUEUE_MAX, OBJECT_WAIT_S
 from aspenfs.seams import Clock, PeerRequests
+from aspenfs.state_machine.clocks.cluster_time import verdict_of
 from aspenfs.state_machine.types import Event, cut, exists, merge
 
 logger = logging.getLogger(__name__)

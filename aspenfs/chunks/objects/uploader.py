@@ -25,7 +25,7 @@ from aspenfs import errors
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.objects.catalog import TRANSIENT_ERRORS, ObjectCatalog
 from aspenfs.chunks.replication.push import FRESH_NS
-from aspenfs.host import recurring
+from aspenfs.host.loop import recurring
 from aspenfs.limits import (
     CHUNK_FACTS_MAX,
     OBJECT_BYTES,

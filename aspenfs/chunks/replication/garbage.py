@@ -18,7 +18,7 @@ from aspenfs.chunks.core import references
 from aspenfs.chunks.core.garbage import GarbageCandidates
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.chunks.replication.pins import ChunkPins
-from aspenfs.host import recurring
+from aspenfs.host.loop import recurring
 from aspenfs.limits import CHUNK_PIN_S
 from aspenfs.state_machine.store import Store
 

@@ -16,7 +16,7 @@ from aspenfs.chunks.core import references
 from aspenfs.chunks.core.garbage import GarbageCandidates
 from aspenfs.chunks.local.format import DIGEST_BYTES, prefix_of
 from aspenfs.chunks.replication.replicator import ChunkReplicator
-from aspenfs.host import recurring
+from aspenfs.host.loop import recurring
 
 logger = logging.getLogger(__name__)
 

@@ -12,25 +12,26 @@ from typing import Any
 import click
 
 from aspenfs import errors
-from aspenfs.access.core.seal.keyring import check_shares
-from aspenfs.access.core.system.engine import SHARES, THRESHOLD
-from aspenfs.cli.bootstrap import NodeOptions, NodePlan, check_listen, mounted_node, node_options
-from aspenfs.cli.keeper_client import KeptMount
+from aspenfs.cli.cluster.bootstrap import NodeOptions, NodePlan, check_listen, mounted_node, node_options
+from aspenfs.cli.cluster.ticket import warn_of_loopback_names
+from aspenfs.cli.mounts.keeper_client import KeptMount
 from aspenfs.cli.setup import keys_file, unit
 from aspenfs.cli.setup.steps import HTTPS_PORT, TRADE, HostSetup, ensure_mounted
-from aspenfs.cli.ticket import warn_of_loopback_names
 from aspenfs.cluster.peers import addresses
 from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
 from aspenfs.console.properties import Property, declare
 from aspenfs.console.repeatable import if_missing, skip_if
-from aspenfs.daemon import last_mount
-from aspenfs.daemon.mount_options import given_options, join_options
+from aspenfs.daemon.options import last_mount
+from aspenfs.daemon.options.mount_options import given_options, join_options
+from aspenfs.features.access.core.seal.keyring import check_shares
+from aspenfs.features.access.core.system.engine import SHARES, THRESHOLD
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.choices import Choices
-from aspenfs.host import identity, presence
-from aspenfs.host.paths import StateDirectory
+from aspenfs.host import presence
+from aspenfs.host.state_directory import identity
+from aspenfs.host.state_directory.paths import StateDirectory
 
 
 @declare(Property.THIS_HOST, Property.ANY_HOST)

@@ -10,13 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from aspenfs import errors
-from aspenfs.access.core.seal.keyring import KEY_BYTES
 from aspenfs.console.output import Failure
 from aspenfs.crypto.age.keys import KEYS_BYTES_MAX, read_identities, secret_text
 from aspenfs.crypto.age.x25519 import X25519Identity
+from aspenfs.features.access.core.seal.keyring import KEY_BYTES
 from aspenfs.features.secrets.cli.key_places import require_outside_mounts
 from aspenfs.features.secrets.core.key_shares import shares_in
-from aspenfs.host import identity, presence, user_files
+from aspenfs.host import presence, user_files
+from aspenfs.host.state_directory import identity
 
 
 def new_key() -> str:

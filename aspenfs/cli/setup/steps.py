@@ -15,15 +15,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.access.cli.requests import ask
-from aspenfs.access.core.logins.login_address import HTTPS_CA
 from aspenfs.backup.schedule import RECIPIENTS_FILE
-from aspenfs.cli import backup_recipients as cluster_recipients
 from aspenfs.cli import mount
-from aspenfs.cli.bootstrap import check_listen
-from aspenfs.cli.keeper_client import KeptMount
-from aspenfs.cli.mount_advice import boot_advice
-from aspenfs.cli.restart import replace_daemon
+from aspenfs.cli.backup import backup_recipients as cluster_recipients
+from aspenfs.cli.cluster.bootstrap import check_listen
+from aspenfs.cli.mounts.keeper_client import KeptMount
+from aspenfs.cli.mounts.mount_advice import boot_advice
+from aspenfs.cli.mounts.restart import replace_daemon
 from aspenfs.cli.setup import keys_file, unit
 from aspenfs.cluster.members.overview import WAS_REMOVED
 from aspenfs.cluster.peers import addresses
@@ -31,15 +29,21 @@ from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure
 from aspenfs.crypto.age.keys import KEYS_BYTES_MAX, read_recipients
-from aspenfs.daemon import last_mount, readiness
-from aspenfs.daemon.mount_options import changed_words, join_options, parse_mount
+from aspenfs.daemon.options import last_mount
+from aspenfs.daemon.options.mount_options import changed_words, join_options, parse_mount
+from aspenfs.daemon.takeover import readiness
+from aspenfs.features.access.cli.requests import ask
+from aspenfs.features.access.core.logins.login_address import HTTPS_CA
 from aspenfs.features.secrets.cli.access import read_recipient
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.choices import Choices
 from aspenfs.features.setup.service.openers import KEY_END, node_of, opener_path
-from aspenfs.host import echo, identity, presence, systemd, user_files
+from aspenfs.host import presence, systemd, user_files
 from aspenfs.host.directory_lock import locked_directory
-from aspenfs.host.paths import StateDirectory
+from aspenfs.host.processes import echo
+from aspenfs.host.state_directory import identity
+from aspenfs.host.state_directory.paths import StateDirectory
+from aspenfs.monitoring.act_ids import one_act
 
 HTTPS_PORT: Final = 8200
 _ROLE_S = 60.0  # how long a change of this member's role may take
@@ -379,6 +383,7 @@ class HostSetup:
             self._save_choices(is_demoted=True)
             self._change_role("demote")
 
+    @one_act()
     def _change_role(self, act: str) -> None:
         end_s = time.monotonic() + _ROLE_S
         cause = "the role change has not taken effect"

@@ -5,13 +5,14 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from aspenfs.cli import umount
-from aspenfs.cli.backup_timer import systemctl
+from aspenfs.cli.backup.backup_timer import systemctl
+from aspenfs.cli.mounts import umount
 from aspenfs.console.output import Failure
-from aspenfs.daemon.boot_options import fstab_entries
-from aspenfs.daemon.mount_options import MountOptions, is_for_daemon, is_remembered, join_options
-from aspenfs.host import fstab, identity, presence, systemd, user_files
-from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory, credentials_directory
+from aspenfs.daemon.options.boot_options import fstab_entries
+from aspenfs.daemon.options.mount_options import MountOptions, is_for_daemon, is_remembered, join_options
+from aspenfs.host import fstab, presence, systemd, user_files
+from aspenfs.host.state_directory import identity
+from aspenfs.host.state_directory.paths import ROOT_STATE_DIR, StateDirectory, credentials_directory
 
 _NO_UNIT_ADVICE: Final = "pass --no-unit to skip the systemd unit, and arrange the mount at boot yourself"
 

@@ -30,14 +30,14 @@ from aspenfs.cluster.state.applier import Applier
 from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
 from aspenfs.cluster.wal.log import Wal, WalFrameKind
 from aspenfs.cluster.wal.syncer import Syncer
-from aspenfs.histogram import Histogram
-from aspenfs.host.kernel_timer import run_with_pauses
-from aspenfs.host.shared_timer import poll
+from aspenfs.host.loop.kernel_timer import run_with_pauses
+from aspenfs.host.loop.shared_timer import poll
 from aspenfs.limits import RAFT_DEFER_MS, TICK_MS
-from aspenfs.patience import PATIENCE, is_patient
+from aspenfs.monitoring.histogram import Histogram
 from aspenfs.state_machine import commands, levels
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.patience import PATIENCE, is_patient
 from aspenfs.state_machine.schema import RowSchema
 from aspenfs.state_machine.state import Outcome, nothing_changed
 
@@ -98,6 +98,7 @@ class Consensus:
 
     def __init__(
         self,
+        *,
         wal: Wal,
         engine: Engine,
         applier: Applier,

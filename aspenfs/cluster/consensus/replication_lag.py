@@ -15,7 +15,7 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.consensus.driver import Consensus
 from aspenfs.cluster.raft.types import NodeId
-from aspenfs.host.shared_timer import poll
+from aspenfs.host.loop.shared_timer import poll
 from aspenfs.seams import PeerRequests
 
 logger = logging.getLogger(__name__)

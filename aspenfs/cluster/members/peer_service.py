@@ -29,8 +29,8 @@ from aspenfs.cluster.peers.server import AtOnce, ClientHandler
 from aspenfs.cluster.peers.settings import PeerSettings
 from aspenfs.cluster.raft.types import NodeId
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.host.identity import Incarnation
-from aspenfs.host.listeners import Listeners
+from aspenfs.host.loop.listeners import Listeners
+from aspenfs.host.state_directory.identity import Incarnation
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine import levels
 
@@ -122,6 +122,7 @@ class PeerService:
 
     def __init__(
         self,
+        *,
         directory: Path,
         store: NodeStore,
         members: MemberManager,

@@ -15,8 +15,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from aspenfs.cluster.peers.network import LinkStates
-from aspenfs.host import conditions
-from aspenfs.host.problem import ClusterProblem
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.problem import ClusterProblem
 
 # Two members count as apart after this long without a connection. A shorter gap may only be a stale report.
 APART_S: Final = 5

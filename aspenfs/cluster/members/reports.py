@@ -9,7 +9,7 @@ problems (`daemon/status/health_checks.py`), deciding which clock is wrong (`wal
                                     conditions: array of `Condition`, failing, free_bytes}
 
 A link's state is "connected", "hidden", or the seconds for which it is missed. `failing` has the names of the
-failing checks of `host/serving.py`, and `free_bytes` is the free space of the member's disk.
+failing checks of `monitoring/serving.py`, and `free_bytes` is the free space of the member's disk.
 """
 
 import logging
@@ -22,8 +22,6 @@ from aspenfs import errors
 from aspenfs.cluster.members.reach import Reach
 from aspenfs.cluster.peers.network import LinkStates
 from aspenfs.cluster.raft.types import NodeId
-from aspenfs.host.conditions import Condition
-from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import (
     MEMBERS_MAX,
     RELEASE_CHARS_MAX,
@@ -32,6 +30,8 @@ from aspenfs.limits import (
     REPORT_S,
     WALL_CLOCKS_APART_S,
 )
+from aspenfs.monitoring.conditions import Condition
+from aspenfs.monitoring.problem import ClusterProblem
 from aspenfs.seams import Clock, PeerRequests
 
 logger = logging.getLogger(__name__)

@@ -18,10 +18,10 @@ from aspenfs.cluster.members.manager import MemberManager
 from aspenfs.cluster.members.overview import name_of
 from aspenfs.cluster.members.reach import APART_S, describe_apart
 from aspenfs.cluster.members.reports import MemberReports
-from aspenfs.host import conditions
-from aspenfs.host.problem import ClusterProblem
-from aspenfs.host.shared_timer import poll
+from aspenfs.host.loop.shared_timer import poll
 from aspenfs.limits import TICK_MS
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.problem import ClusterProblem
 
 logger = logging.getLogger(__name__)
 

@@ -8,9 +8,9 @@ too little, and a host that is ahead refuses valid tokens. Not here: the clocks'
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from aspenfs.host import conditions
-from aspenfs.host.problem import ClusterProblem
 from aspenfs.limits import WALL_CLOCKS_APART_S
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.problem import ClusterProblem
 
 _APART_NS: Final = WALL_CLOCKS_APART_S * 1_000_000_000
 _UNITS: Final = ((86_400, "days"), (3_600, "hours"), (60, "minutes"), (1, "seconds"))

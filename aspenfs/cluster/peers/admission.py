@@ -29,8 +29,8 @@ from aspenfs.cluster.peers.certificate_manager import CertificateManager
 from aspenfs.cluster.peers.frames import JoinResponse, PeerFrameType
 from aspenfs.cluster.peers.network import PeerNetwork
 from aspenfs.errors import InvalidArgument, ProtocolError
-from aspenfs.host import identity
-from aspenfs.host.refusals import outdated
+from aspenfs.host.state_directory import identity
+from aspenfs.host.state_directory.refusals import outdated
 from aspenfs.limits import (
     JOIN_FAILURE_S,
     JOIN_FAILURES_MAX,

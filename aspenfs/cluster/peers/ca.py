@@ -34,8 +34,8 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from aspenfs.errors import InvalidArgument, PeerRefused
-from aspenfs.host.identity import CLUSTER_ID_BYTES, LOG_ID_BYTES
-from aspenfs.host.refusals import EXPIRED
+from aspenfs.host.state_directory.identity import CLUSTER_ID_BYTES, LOG_ID_BYTES
+from aspenfs.host.state_directory.refusals import EXPIRED
 from aspenfs.limits import CA_CERTIFICATE_S, CERTIFICATE_S
 
 FINGERPRINT_BYTES = 32

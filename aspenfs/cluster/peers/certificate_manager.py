@@ -46,11 +46,12 @@ from aspenfs.cluster.peers.ca import ClusterCa, NodeName
 from aspenfs.cluster.peers.credentials import NodeCredentials
 from aspenfs.cluster.peers.endorsements import ENDORSEMENTS_MAX, Endorsement, endorse
 from aspenfs.cluster.peers.network import PeerNetwork
-from aspenfs.cluster_time import compared
 from aspenfs.errors import AccessDenied, AspenError, InvalidArgument, NotSupported
-from aspenfs.host import identity, recurring
+from aspenfs.host.loop import recurring
+from aspenfs.host.state_directory import identity
 from aspenfs.limits import CA_CHECK_S, PROPOSAL_TIMEOUT_MS
 from aspenfs.seams import Clock
+from aspenfs.state_machine.clocks.cluster_time import compared
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import EQUAL, absent, compare_mod_revision, put
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from aspenfs.cluster.peers.join import BootstrapPeer
 from aspenfs.errors import Corrupt
-from aspenfs.host import identity, state_json
+from aspenfs.host.state_directory import identity, state_json
 
 FILE_NAME: Final = "contacts.json"
 FORMAT: Final = 1

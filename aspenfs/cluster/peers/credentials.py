@@ -21,8 +21,8 @@ from aspenfs.cluster.peers import ca
 from aspenfs.cluster.peers.ca import ClusterCa, NodeName
 from aspenfs.cluster.peers.tls_stream import strict_context
 from aspenfs.errors import Corrupt, InvalidArgument
-from aspenfs.host import identity
-from aspenfs.host.identity import NodeIdentity
+from aspenfs.host.state_directory import identity
+from aspenfs.host.state_directory.identity import NodeIdentity
 from aspenfs.seams import Clock, Entropy
 
 _ADVICE = "join the cluster again with a new ticket and an empty directory"

@@ -16,7 +16,7 @@ import msgpack
 from aspenfs import errors
 from aspenfs.control.protocol import decode_error, encode_error
 from aspenfs.control.protocol import pack as pack
-from aspenfs.host.identity import CLUSTER_ID_BYTES, INCARNATION_MAX
+from aspenfs.host.state_directory.identity import CLUSTER_ID_BYTES, INCARNATION_MAX
 from aspenfs.limits import (
     PEER_ADDRESS_BYTES_MAX,
     PEER_ADDRESSES_MAX,

@@ -18,8 +18,8 @@ import trio
 
 from aspenfs.cluster.raft.messages import Message, MessageType
 from aspenfs.errors import PeerRefused
-from aspenfs.host.identity import Incarnation
-from aspenfs.host.refusals import COPIED, OLD_COPY, RUNS, WORDS
+from aspenfs.host.state_directory.identity import Incarnation
+from aspenfs.host.state_directory.refusals import COPIED, OLD_COPY, RUNS, WORDS
 from aspenfs.limits import PEER_PING_MS
 
 _IN_FLIGHT_S: Final = 0.1  # data that arrives this long after a check began was sent after it began

@@ -26,8 +26,9 @@ from aspenfs.cluster.peers.frames import JoinRequest, JoinResponse, PeerFrameTyp
 from aspenfs.cluster.peers.tickets import JoinTicket
 from aspenfs.cluster.peers.tls_stream import Broken, TlsStream
 from aspenfs.errors import AspenError, InvalidArgument, PeerRefused, PeerUnreachable, ProtocolError
-from aspenfs.host import identity, presence
-from aspenfs.host.identity import NodeIdentity
+from aspenfs.host import presence
+from aspenfs.host.state_directory import identity
+from aspenfs.host.state_directory.identity import NodeIdentity
 from aspenfs.limits import (
     PEER_FRAME_BYTES_MAX,
     PEER_GREETING_BYTES_MAX,

@@ -28,7 +28,7 @@ from aspenfs.cluster.peers.channel import FrameGuard, PeerChannel
 from aspenfs.cluster.peers.frames import Direction, LinkKind, Parts, PeerFrameType, PeerHello, PeerWelcome
 from aspenfs.cluster.peers.tls_stream import Broken, TlsStream
 from aspenfs.errors import AspenError, PeerRefused, PeerUnreachable, ProtocolError
-from aspenfs.host.identity import Incarnation
+from aspenfs.host.state_directory.identity import Incarnation
 from aspenfs.limits import (
     KIB,
     MIB,

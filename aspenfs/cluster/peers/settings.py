@@ -31,7 +31,7 @@ from aspenfs.cluster.peers import addresses
 from aspenfs.cluster.peers.addresses import PeerAddress
 from aspenfs.cluster.tunnel import key as iroh_key
 from aspenfs.errors import Corrupt, InvalidArgument
-from aspenfs.host import identity, state_json
+from aspenfs.host.state_directory import identity, state_json
 from aspenfs.limits import NODE_NAME_BYTES_MAX, PEER_ADDRESSES_MAX, PEER_PORT
 
 logger = logging.getLogger(__name__)

@@ -24,7 +24,8 @@ import msgpack
 from aspenfs.cluster.peers import addresses as peer_addresses
 from aspenfs.cluster.peers.ca import FINGERPRINT_BYTES
 from aspenfs.errors import InvalidArgument, TicketMalformed
-from aspenfs.host import identity, pasted_text
+from aspenfs.formats import pasted_text
+from aspenfs.host.state_directory import identity
 from aspenfs.limits import PEER_ADDRESSES_MAX, TICKET_KEPT_S, TICKET_TTL_S_MAX, TICKETS_MAX, TXN_OPS_MAX
 from aspenfs.seams import Entropy
 from aspenfs.state_machine.types import (

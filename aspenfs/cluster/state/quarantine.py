@@ -5,7 +5,7 @@
 
 "digest" is empty if damage kept an entry from being applied; "found" is empty if the state was unreadable.
 The file stays in the state directory until it is removed atomically with the bad state
-(`host/state_swap.py`), so a node that is killed in between restarts in quarantine.
+(`host/state_directory/state_swap.py`), so a node that is killed in between restarts in quarantine.
 
 `cluster/store/divergence.py` detects a bad state, `cluster/store/state_fetcher.py` fetches another, and
 `cluster/store/health.py` refuses calls meanwhile.
@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from aspenfs.cluster.raft.types import Configuration
 from aspenfs.errors import Corrupt, Diverged
-from aspenfs.host import identity, state_json
+from aspenfs.host.state_directory import identity, state_json
 
 FILE_NAME: Final = "quarantine.json"
 FORMAT: Final = 1

@@ -31,7 +31,8 @@ from aspenfs.cluster.state.longkeys import KEY_PART_BYTES, LAST_NODE, NODE_ID_BY
 from aspenfs.cluster.state.pages import DamagedPage, PageGap, PageWalker, RawPages
 from aspenfs.cluster.state.read_view import CONFIGURATION, SEALS_FROM, TERM
 from aspenfs.errors import Corrupt
-from aspenfs.state_machine import keys, levels, records, snapshots
+from aspenfs.state_machine import keys, levels, records
+from aspenfs.state_machine.history import snapshots
 from aspenfs.state_machine.types import prefix_end
 
 _ROOT = "root"

@@ -18,7 +18,8 @@ from aspenfs.cluster.state.damage import StateDamage
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.pages import READABLE
 from aspenfs.errors import Closed, Corrupt, StorageError
-from aspenfs.host import presence, recurring
+from aspenfs.host import presence
+from aspenfs.host.loop import recurring
 from aspenfs.limits import DIGEST_GROWTH_BYTES_MAX, DIGEST_PERCENT, SCRUB_PERIOD_S, START_CHECK_S
 
 logger = logging.getLogger(__name__)

@@ -26,8 +26,8 @@ from aspenfs.cluster.state.quarantine import StateQuarantine
 from aspenfs.cluster.store.checkpoints import UNREADABLE, CheckpointDigest, Checkpoints
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.errors import AspenError, Corrupt
-from aspenfs.host import recurring
-from aspenfs.host.shared_timer import poll
+from aspenfs.host.loop import recurring
+from aspenfs.host.loop.shared_timer import poll
 from aspenfs.limits import (
     DIGEST_AGAIN_S,
     DIGEST_AGE_MAX_S,

@@ -20,8 +20,8 @@ from aspenfs.cluster.store.history_compaction import HistoryCompaction
 from aspenfs.cluster.store.outage_detector import LeadershipSample, OutageDetector
 from aspenfs.cluster.store.pipeline import Pipeline
 from aspenfs.cluster.store.writer import CommandWriter
-from aspenfs.host import recurring
-from aspenfs.host.shared_timer import poll
+from aspenfs.host.loop import recurring
+from aspenfs.host.loop.shared_timer import poll
 from aspenfs.limits import SYNC_INTERVAL_MS
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.engine import Engine

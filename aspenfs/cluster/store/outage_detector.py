@@ -1,5 +1,5 @@
 """Detects the intervals in which the cluster had no leader, and saves them across restarts
-(`state_machine/outages.py`).
+(`state_machine/clocks/outages.py`).
 
 A node cannot know at once whether the cluster has no leader, or whether it is merely cut off. So it records
 the interval, and decides when it has a leader again. If it leads, or has voted in a new term, an election

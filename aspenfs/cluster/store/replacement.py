@@ -18,7 +18,7 @@ from aspenfs.cluster.store.health import StoreHealth
 from aspenfs.cluster.store.pipeline import Pipeline, stored_configuration
 from aspenfs.cluster.store.storage import NodeStorage
 from aspenfs.cluster.transfer.client import FetchedState, install
-from aspenfs.host.state_swap import STATE_DIRECTORY
+from aspenfs.host.state_directory.state_swap import STATE_DIRECTORY
 from aspenfs.limits import TICK_MS
 from aspenfs.state_machine.engine import Engine
 

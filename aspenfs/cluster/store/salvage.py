@@ -24,9 +24,9 @@ from aspenfs.cluster.state.read_view import CONFIGURATION
 from aspenfs.cluster.state.row_salvage import SalvagedRows, collect
 from aspenfs.cluster.wal.segments import storage_error
 from aspenfs.errors import Corrupt
-from aspenfs.host import state_swap
 from aspenfs.host.disk import RealDisk
-from aspenfs.host.state_swap import STATE_DIRECTORY
+from aspenfs.host.state_directory import state_swap
+from aspenfs.host.state_directory.state_swap import STATE_DIRECTORY
 from aspenfs.state_machine import keys, levels, records
 from aspenfs.state_machine.state import internal
 

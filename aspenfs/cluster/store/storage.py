@@ -18,10 +18,11 @@ from aspenfs.cluster.store import salvage
 from aspenfs.cluster.transfer.client import reset_log
 from aspenfs.cluster.wal.log import Wal
 from aspenfs.errors import Corrupt
-from aspenfs.host import identity, presence, state_swap
+from aspenfs.host import presence
 from aspenfs.host.disk import RealDisk
-from aspenfs.host.identity import NodeIdentity
-from aspenfs.host.state_swap import STATE_DIRECTORY, WAL_DIRECTORY
+from aspenfs.host.state_directory import identity, state_swap
+from aspenfs.host.state_directory.identity import NodeIdentity
+from aspenfs.host.state_directory.state_swap import STATE_DIRECTORY, WAL_DIRECTORY
 from aspenfs.limits import START_CHECK_S
 from aspenfs.seams import Disk, Entropy
 

@@ -6,7 +6,7 @@ RESUME_SECONDS, it starts over with the current leader. A fetched state has no e
 
 Belongs here: fetching, checking, installing. Not here: what the running node does with its applier, its
 readers and the Raft core meanwhile (`cluster/store/replacement.py`), the steps of the swap
-(`host/state_swap.py`).
+(`host/state_directory/state_swap.py`).
 """
 
 import logging
@@ -23,8 +23,8 @@ from aspenfs.cluster.transfer.blocks import finish_load
 from aspenfs.cluster.transfer.server import DIGEST
 from aspenfs.cluster.wal.log import Wal
 from aspenfs.errors import AspenError, Corrupt, InvalidArgument
-from aspenfs.host import state_swap
 from aspenfs.host.disk import RealDisk
+from aspenfs.host.state_directory import state_swap
 from aspenfs.limits import TRANSFER_BLOCK_BYTES
 from aspenfs.seams import PeerRequests
 from aspenfs.state_machine import rows

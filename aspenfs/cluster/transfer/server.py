@@ -28,7 +28,7 @@ from blake3 import blake3
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.transfer.blocks import RowBlock, StateDigest, digest_of, next_block
 from aspenfs.errors import AspenError, ProtocolError
-from aspenfs.host.shared_timer import poll
+from aspenfs.host.loop.shared_timer import poll
 from aspenfs.limits import (
     TRANSFER_AGE_MAX_S,
     TRANSFER_BLOCK_BYTES,

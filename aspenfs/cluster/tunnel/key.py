@@ -9,8 +9,11 @@ import threading
 from pathlib import Path
 from typing import Final
 
+lazy from cryptography.hazmat.primitives.asymmetric import ed25519
+
 from aspenfs.errors import Corrupt
-from aspenfs.host import identity, presence
+from aspenfs.host import presence
+from aspenfs.host.state_directory import identity
 
 MEMBER_FILE: Final = "iroh.key"
 FORWARD_FILE: Final = "iroh-forward.key"  # Iroh takes two listeners with one key for the same one
@@ -35,6 +38,4 @@ def load(path: Path) -> bytes:
 
 def public(secret: bytes) -> str:
     """Returns the KEY of an address `iroh:KEY@HOST:PORT`, which Iroh calls the endpoint id."""
-    from cryptography.hazmat.primitives.asymmetric import ed25519  # imported late: a client does without it
-
     return ed25519.Ed25519PrivateKey.from_private_bytes(secret).public_key().public_bytes_raw().hex()

@@ -22,7 +22,8 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.host import installed, python_child
+from aspenfs.host.installation import installed
+from aspenfs.host.processes import python_child
 from aspenfs.limits import PEER_CONNECT_S
 
 log = logging.getLogger(__name__)

@@ -17,8 +17,8 @@ from typing import Any, Final, Protocol
 
 from caio import linux_aio
 
-from aspenfs.host import polling
 from aspenfs.host.disk import RealFile
+from aspenfs.host.loop import polling
 
 logger = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from typing import Protocol
 from aspenfs.cluster.wal.kernel_sync import KernelSync
 from aspenfs.cluster.wal.log import PendingSync, Wal
 from aspenfs.errors import Busy, SyncFailed
-from aspenfs.histogram import Histogram
+from aspenfs.monitoring.histogram import Histogram
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.crypto.age import armor, bech32, file, header, hybrid, scrypt, x25519
 from aspenfs.crypto.age.stream_reader import ByteStreamReader
-from aspenfs.text import decode_text
+from aspenfs.formats.text import decode_text
 
 KeyIdentity = x25519.X25519Identity | hybrid.HybridIdentity
 KeyRecipient = x25519.X25519Recipient | hybrid.HybridRecipient

@@ -25,7 +25,7 @@ from aspenfs.crypto.sops.values import (
     seal,
     unseal,
 )
-from aspenfs.rfc3339 import format_time
+from aspenfs.formats.rfc3339 import format_time
 from aspenfs.seams import Clock, Entropy
 
 # With `mac_only_encrypted`, the MAC's input begins with the SHA-256 of "sops", as in `sops` itself.

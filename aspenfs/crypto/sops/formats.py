@@ -19,7 +19,7 @@ from aspenfs.crypto.sops import (
 )
 from aspenfs.crypto.sops.document import METADATA, SopsDocument, tree
 from aspenfs.crypto.sops.values import Value
-from aspenfs.text import decode_text
+from aspenfs.formats.text import decode_text
 
 BINARY: Final = "binary"
 _READERS: Final[Mapping[str, Callable[[str], SopsDocument]]] = {

@@ -5,7 +5,7 @@ next mount would. The online check runs inside the daemon and skips the log, whi
 startup.
 
 This module sets the order of the checks. The invariants of files/ are in `features/files/core/check.py`;
-`cli/check.py` prints the findings.
+`cli/status/check.py` prints the findings.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -28,14 +28,14 @@ from aspenfs.control.command import Call
 from aspenfs.daemon.check.repair import repair_state
 from aspenfs.daemon.state_lock import ENDING_S, StateLock
 from aspenfs.features import records
-from aspenfs.features.check import ChunksOf
 from aspenfs.features.files.core.check import FilesystemCheck, unreferenced_chunks
 from aspenfs.features.files.core.damage import describe_rows
-from aspenfs.host import identity, state_swap
 from aspenfs.host.disk import RealDisk
-from aspenfs.host.paths import StateDirectory
+from aspenfs.host.state_directory import identity, state_swap
+from aspenfs.host.state_directory.paths import StateDirectory
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine.state import Scannable
+from aspenfs.stored.check import ChunksOf
 
 CHUNKS_PER_CHECKPOINT = 100  # the online check yields to other tasks after this many lookups
 _LOST_ADVICE = "unless a node that is down has them, remove the file or write it again from a backup"

@@ -41,9 +41,10 @@ from aspenfs.cluster.wal.salvage import SalvagedLog, collect_entries
 from aspenfs.cluster.wal.segments import storage_error
 from aspenfs.errors import Corrupt
 from aspenfs.features.files.core.damage import RowDescription, describe_rows, key_range, replacement_rows
-from aspenfs.host import identity, presence, state_swap
+from aspenfs.host import presence
 from aspenfs.host.disk import RealDisk
-from aspenfs.host.identity import NodeIdentity
+from aspenfs.host.state_directory import identity, state_swap
+from aspenfs.host.state_directory.identity import NodeIdentity
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.limits import WAL_SEGMENT_BYTES
 from aspenfs.state_machine import records

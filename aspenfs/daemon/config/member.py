@@ -13,10 +13,10 @@ from aspenfs.cluster.peers import settings as peer_settings
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.daemon.cluster_parts import ClusterParts
 from aspenfs.daemon.config.mount import mount_settings, without_secrets
-from aspenfs.daemon.mount_options import MountOptions
+from aspenfs.daemon.options.mount_options import MountOptions
 from aspenfs.daemon.status.backups import ClusterSchedules
-from aspenfs.host.setting import CLUSTER, DEFAULT, Setting, settings_of
-from aspenfs.text import decode_text
+from aspenfs.formats.text import decode_text
+from aspenfs.monitoring.setting import CLUSTER, DEFAULT, Setting, settings_of
 
 
 class MemberSettings:

@@ -6,11 +6,17 @@ import shlex
 from collections.abc import Mapping
 from typing import Final
 
-from aspenfs.daemon.mount_options import FIXED_FIELDS, FORGET, DescribedOption, MountOptions, is_remembered
+from aspenfs.daemon.options.mount_options import (
+    FIXED_FIELDS,
+    FORGET,
+    DescribedOption,
+    MountOptions,
+    is_remembered,
+)
 from aspenfs.features.client_mounts.core.credentials import ClientCredentials
 from aspenfs.features.client_mounts.core.export import Export
 from aspenfs.fuse import idle, mounts
-from aspenfs.host.setting import DEFAULT, Setting, settings_of
+from aspenfs.monitoring.setting import DEFAULT, Setting, settings_of
 
 _VARIABLES: Final = re.compile(r"ASPEN_ACCOUNTS_DIR|(AWS|SSL_CERT|REQUESTS_CA)_\w+|(?i:(https?|no)_proxy)")
 _NO_SECRETS: Final = re.compile(r"\w+_(DIR|FILE|BUNDLE|PROFILE|REGION|ARN|DISABLED|MODE)|(?i:no_proxy)")

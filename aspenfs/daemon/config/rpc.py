@@ -12,7 +12,7 @@ from typing import Any
 from aspenfs import errors
 from aspenfs.control.command import Call, Command
 from aspenfs.control.keepalive import with_keepalive
-from aspenfs.host.setting import Setting
+from aspenfs.monitoring.setting import Setting
 
 Source = Callable[[], Awaitable[Sequence[Setting]]]
 

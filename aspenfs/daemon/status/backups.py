@@ -22,7 +22,9 @@ from aspenfs import errors
 from aspenfs.backup import schedule
 from aspenfs.backup.recipients import ClusterRecipients
 from aspenfs.control.command import Call
-from aspenfs.host import conditions, identity, recurring
+from aspenfs.host.loop import recurring
+from aspenfs.host.state_directory import identity
+from aspenfs.monitoring import conditions
 from aspenfs.seams import Clock, PeerRequests
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import delete, prefix_end, put

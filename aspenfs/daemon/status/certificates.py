@@ -6,11 +6,11 @@ from contextlib import suppress
 import trio
 
 from aspenfs import errors
-from aspenfs.daemon.mount_options import MountOptions
-from aspenfs.host import conditions
-from aspenfs.host.listeners import RETRY_S
-from aspenfs.host.problem import ClusterProblem
-from aspenfs.host.validity import ValidityPeriod
+from aspenfs.daemon.options.mount_options import MountOptions
+from aspenfs.host.loop.listeners import RETRY_S
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.problem import ClusterProblem
+from aspenfs.monitoring.validity import ValidityPeriod
 from aspenfs.seams import Clock
 from aspenfs.web.certificate import ReloadingCertificate
 

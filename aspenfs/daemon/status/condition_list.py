@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from aspenfs.host.conditions import OTHER_PROBLEM, PROBLEM, Condition
+from aspenfs.monitoring.conditions import OTHER_PROBLEM, PROBLEM, Condition
 
 if TYPE_CHECKING:  # a client does not load the cluster
     from aspenfs.cluster.members.reports import MemberReport

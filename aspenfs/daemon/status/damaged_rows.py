@@ -12,8 +12,8 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.features.files.core.damage import RowDescription, describe_rows
-from aspenfs.host import conditions
-from aspenfs.host.problem import ClusterProblem
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.problem import ClusterProblem
 
 log = logging.getLogger(__name__)
 

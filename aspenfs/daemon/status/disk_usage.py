@@ -10,9 +10,10 @@ import trio
 
 from aspenfs import errors
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.daemon.chunk_parts import ChunkParts
-from aspenfs.host import conditions, recurring
+from aspenfs.daemon.storage.chunk_parts import ChunkParts
+from aspenfs.host.loop import recurring
 from aspenfs.limits import MIB, WAL_SEGMENT_BYTES
+from aspenfs.monitoring import conditions
 
 _PERIOD_S: Final = 2.0
 _REST_FACTOR: Final = 200  # a count is followed by a pause so many times as long, since a disk may stay tight

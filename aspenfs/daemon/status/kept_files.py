@@ -1,6 +1,6 @@
 """Writes a mount's unsaved bytes to their folder in a thread, and warns of the files that are there.
 
-`vfs/unsaved.py` decides which bytes those are, and `daemon/unsaved_folder.py` has the layout.
+`vfs/unsaved.py` decides which bytes those are, and `daemon/mount/unsaved_folder.py` has the layout.
 """
 
 import logging
@@ -12,10 +12,10 @@ from weakref import WeakKeyDictionary
 
 import trio
 
+from aspenfs.daemon.mount.unsaved_folder import KeptFile, UnsavedFolder, folder_of, target_of
 from aspenfs.daemon.status.open_paths import OpenPaths
-from aspenfs.daemon.unsaved_folder import KeptFile, UnsavedFolder, folder_of, target_of
 from aspenfs.daemon.waiting_record import FileList, printable
-from aspenfs.host import conditions
+from aspenfs.monitoring import conditions
 from aspenfs.vfs.filesystem import FileSystem
 from aspenfs.vfs.lost import LostFile
 from aspenfs.vfs.unsaved import UnsavedFile
@@ -23,6 +23,7 @@ from aspenfs.vfs.unsaved import UnsavedFile
 log = logging.getLogger(__name__)
 
 _SCAN_S: Final = 1.0  # while files are kept, the folder is read this often
+_SCANNED_FILES_A_S: Final = 1000  # with more files it is read less often, so that they cost no more
 _INHERITED_S: Final = 3.0  # by then a successor has made its own copies of the writes that still wait
 
 
@@ -67,7 +68,8 @@ class KeptFiles:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._remove_inherited_later)
             while True:
-                with trio.move_on_after(_SCAN_S if self._files else float("inf")):
+                pause_s = max(_SCAN_S, len(self._files) / _SCANNED_FILES_A_S)
+                with trio.move_on_after(pause_s if self._files else float("inf")):
                     await self._changed.wait()
                 await self.write()
 
@@ -109,7 +111,7 @@ class KeptFiles:
             self._last_time = max(datetime.now(UTC), self._last_time + timedelta(microseconds=1))
             path = self._paths.of(unsaved.handle)
             file = self._kept_as[unsaved] = KeptFile.new(
-                unsaved.handle.uid, self._last_time, path, unsaved.start
+                unsaved.handle.uid, self._last_time, path, unsaved.start, is_whole=unsaved.is_whole
             )
             self._files.append(file)
         file.is_incomplete |= unsaved.is_incomplete
@@ -149,14 +151,16 @@ class KeptFiles:
         return self._folder.scan()
 
     def warnings(self) -> list[conditions.Finding]:
-        targets = {
-            printable(target_of(file.stem)) for file in self._files if file.stem not in self._copy_stems
-        }
-        if not targets:
+        files = [file for file in self._files if file.stem not in self._copy_stems]
+        if not files:
             return []
+        targets = {printable(target_of(file.stem)) for file in files}
+        owners = {file.owner for file in files}
+        folder = self._folder.path
+        place = f"{folder}/{min(owners)}/" if len(owners) == 1 else f"{folder}/, in a folder for each uid"
         cause = f"writes to these files were not stored: {FileList(sorted(targets))}"
         advice = (
-            f"their bytes are kept in {self._folder.path}/UID/ for each user; run those jobs again, or put "
+            f"their bytes are kept in {place}; run those jobs again, or put "
             "the bytes back if they are whole, and then remove them there"
         )
         return [conditions.WRITES_LOST(cause, advice, subject=conditions.HOST)]

@@ -11,8 +11,8 @@ from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
 from aspenfs.daemon.status.metric_help import HELP
-from aspenfs.histogram import BOUNDS_NS, Histogram, Timings, new_timings
-from aspenfs.host import installed
+from aspenfs.host.installation import installed
+from aspenfs.monitoring.histogram import BOUNDS_NS, Histogram, Timings, new_timings
 
 Metrics = dict[str, dict[str, Any]]
 

@@ -13,8 +13,10 @@ from typing import Final
 import trio
 
 from aspenfs.fuse import mounts
-from aspenfs.host import conditions, fstab, recurring, systemctl, systemd
+from aspenfs.host import fstab, systemctl, systemd
+from aspenfs.host.loop import recurring
 from aspenfs.host.mount_table import MountInfo, aspen_mounts
+from aspenfs.monitoring import conditions
 
 LOOK_S: Final = 5.0
 _SLOW_LOOK_S: Final = 30.0

@@ -20,10 +20,10 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.control.command import Call, Command
-from aspenfs.host import conditions
-from aspenfs.host.conditions import Condition
-from aspenfs.host.display import utc
-from aspenfs.host.setting import CLUSTER, Setting
+from aspenfs.formats.display import utc
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.conditions import Condition
+from aspenfs.monitoring.setting import CLUSTER, Setting
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Operation, delete, prefix_end, put
 

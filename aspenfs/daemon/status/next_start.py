@@ -1,6 +1,6 @@
 """Warns of whatever would fail at this node's next start or boot, while there is time to fix it.
 
-The secrets check their unseal file themselves (`access/service/keyholder/auto_unseal.py`).
+The secrets check their unseal file themselves (`features/access/service/keyholder/auto_unseal.py`).
 """
 
 import glob
@@ -19,11 +19,15 @@ from aspenfs import errors
 from aspenfs.chunks.bucket import logins
 from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.cluster.peers import addresses, settings
-from aspenfs.daemon import boot_options, last_mount, start_files
-from aspenfs.daemon.mount_options import MountOptions, join_options, parse_mount
-from aspenfs.host import conditions, installed, recurring, systemd
-from aspenfs.host.listeners import is_own_address
-from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory
+from aspenfs.daemon import start_files
+from aspenfs.daemon.options import boot_options, last_mount
+from aspenfs.daemon.options.mount_options import MountOptions, join_options, parse_mount
+from aspenfs.host import systemd
+from aspenfs.host.installation import installed
+from aspenfs.host.loop import recurring
+from aspenfs.host.loop.listeners import is_own_address
+from aspenfs.host.state_directory.paths import ROOT_STATE_DIR, StateDirectory
+from aspenfs.monitoring import conditions
 from aspenfs.web.certificate import ReloadingCertificate
 
 LOOK_S: Final = 30.0

@@ -14,8 +14,8 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.histogram import BOUNDS_NS, Histogram, Timings
-from aspenfs.host.shared_timer import poll
+from aspenfs.host.loop.shared_timer import poll
+from aspenfs.monitoring.histogram import BOUNDS_NS, Histogram, Timings
 from aspenfs.seams import PeerRequests
 
 KIND: Final = "member.figures"

@@ -29,11 +29,11 @@ from aspenfs.daemon.status.metrics import LOCK_WAITS
 from aspenfs.fuse import tap
 from aspenfs.fuse.request_counts import OPERATIONS, RequestCounts
 from aspenfs.fuse.slots import names_in
-from aspenfs.histogram import Histogram, Timings
-from aspenfs.host.callers import CALLERS
-from aspenfs.host.entrances import HTTP_MAY_WAIT, EntranceRequest, Entrances, Requester
-from aspenfs.host.fair_shares import FairShares
-from aspenfs.host.token_name import TOKEN_NAME
+from aspenfs.host.loop.fair_shares import FairShares
+from aspenfs.host.processes.callers import CALLERS
+from aspenfs.monitoring.entrances import HTTP_MAY_WAIT, EntranceRequest, Entrances, Requester
+from aspenfs.monitoring.histogram import Histogram, Timings
+from aspenfs.monitoring.token_name import TOKEN_NAME
 from aspenfs.vfs.handles import Handles
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
 from aspenfs.vfs.kernel.names import Name
@@ -527,4 +527,4 @@ class InodePaths:
             with suppress(errors.AspenError):
                 for parent, name in tree.inotify.places_of(ino):
                     return inodes.inode_of(tree, parent), name
-        return inodes.names.former_directories.get(inode)
+        return inodes.names.last_name(inode)

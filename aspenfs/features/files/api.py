@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
-from aspenfs.editor_names import is_scratch_of
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core import units as units
 from aspenfs.features.files.core.directory_paths import is_within
@@ -23,8 +22,9 @@ from aspenfs.features.files.tree.scope import FilesScope as FilesScope
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.features.resources import Resources
 from aspenfs.file_locks.manager import Locks
+from aspenfs.formats.editor_names import is_scratch_of
 from aspenfs.state_machine import slots
-from aspenfs.state_machine.as_of import Snapshot
+from aspenfs.state_machine.history.as_of import Snapshot
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import add, exists, merge
 from aspenfs.stored.job import Diff, Restore

@@ -5,6 +5,8 @@ renderer nothing of the daemon.
 """
 
 lazy from aspenfs.features.site.web.copy_button import COPY_SCRIPT as COPY_SCRIPT
+lazy from aspenfs.features.site.web.downloads import INERT as INERT
+lazy from aspenfs.features.site.web.downloads import Download as Download
 lazy from aspenfs.features.site.web.filters import text as text
 lazy from aspenfs.features.site.web.forms import digest_of as digest_of
 lazy from aspenfs.features.site.web.markup import highlight as highlight

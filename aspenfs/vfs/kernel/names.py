@@ -22,7 +22,7 @@ from aspenfs.vfs.ledger import Tables
 
 Name = tuple[int, bytes]  # a directory, and a name in it
 
-_FORMER_DIRECTORIES_MAX: Final = 1024
+_FORMER_NAMES_MAX: Final = 16_384  # more than a busy host looks up in one tick
 
 CACHED: Final = "cached"  # the kernel may use it without a LOOKUP
 OUTDATED: Final = "outdated"  # the kernel may still use it, but another host has changed it
@@ -84,8 +84,8 @@ class KernelNames:
         self._absent_count = 0
         self._any_absent_until = 0  # until this tick, the kernel may have absent names that have no record
         self.directories: dict[int, Name] = table("paths.directories")
-        # Maps the directories that have last left `directories` to their names, for the paths in messages.
-        self.former_directories: Lru[int, Name] = Lru(_FORMER_DIRECTORIES_MAX)
+        # Maps the inodes that have last lost an entry, or left `directories`, to that name.
+        self._former: Lru[int, Name] = Lru(_FORMER_NAMES_MAX)
         # Maps a directory to the number of its children in `directories`, while it has any.
         self.subdirectory_counts = Counter(parent for parent, _ in self.directories.values())
         # Holds the ABSENT names of a single node that others can join, until they end.
@@ -134,6 +134,14 @@ class KernelNames:
 
     def of(self, inode: int) -> Sequence[Entry]:
         return self._by_inode.get(inode, ())
+
+    def last_name(self, inode: int) -> Name | None:
+        """Returns the name by which the kernel has last found an inode, for the paths in messages.
+
+        It outlasts its entry, since a call can wait through an outage between its LOOKUP and its OPEN.
+        """
+        entries = self._by_inode.get(inode)
+        return entries[-1].name if entries else self._former.get(inode)
 
     def above(
         self, inodes: Iterable[int], *, with_dormant: bool = False, walked: Collection[Name] = ()
@@ -304,7 +312,7 @@ class KernelNames:
         """Records that the kernel has no name for a directory any more."""
         if (name := self.directories.pop(inode, None)) is None:
             return
-        self.former_directories.keep(inode, name)
+        self._former.keep(inode, name)
         if (left := self.subdirectory_counts.pop(name[0]) - 1) > 0:
             self.subdirectory_counts[name[0]] = left
         if (entry := self.get(name)) is not None and entry.state == DORMANT:
@@ -315,6 +323,7 @@ class KernelNames:
         if self.get(entry.name) is entry:
             del self._by_name[entry.name]
         if entry.inode:
+            self._former.keep(entry.inode, entry.name)
             others = self._by_inode[entry.inode]
             others.remove(entry)
             if not others:

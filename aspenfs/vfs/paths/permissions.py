@@ -12,8 +12,8 @@ from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.host.callers import CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER
 from aspenfs.host.local_user import LocalUser
+from aspenfs.host.processes.callers import CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.kernel.ageing import SHORT_TICKS
 from aspenfs.vfs.kernel.coherence import SHARED_TIMEOUT_S
@@ -371,9 +371,9 @@ class PermissionChecks:
         call = self._refusals.calls[thread]
         if stat.S_ISDIR(attr.mode) or not call.visited:
             return True
-        # A repeated walk has looked its file up.
+        # A repeated walk has looked its file up. Otherwise it has ended on the way, and this is a new call.
         file_names = [entry for entry in outdated if entry.inode == inode]
-        return call.is_repetition((), file_names)
+        return inode in call.visited and call.is_repetition((), file_names)
 
 
 def _overriding_capabilities(access: int, *, or_owner: bool) -> int:

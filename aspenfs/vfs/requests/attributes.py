@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from aspenfs import errors
-from aspenfs.host.callers import Search
-from aspenfs.patience import SAVING, Saving
+from aspenfs.host.processes.callers import Search
+from aspenfs.state_machine.patience import SAVING, Saving
 from aspenfs.vfs import acl
 from aspenfs.vfs.changes import MountChanges
 from aspenfs.vfs.inodes import MountInodes

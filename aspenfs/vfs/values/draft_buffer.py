@@ -6,7 +6,7 @@ ends.
 """
 
 from bisect import bisect_left
-from typing import Final
+from typing import Final, override
 
 from aspenfs.vfs.buffer import Buffer
 
@@ -26,10 +26,12 @@ class DraftBuffer(Buffer):
         super().__init__(content, bytes_max, too_large)
         self._written: list[tuple[int, int]] = []  # the end and the start of each range, apart and in order
 
+    @override
     def write(self, offset: int, data: bytes) -> None:
         self.appended_from = None
         self._write(offset, data)
 
+    @override
     def append(self, data: bytes) -> None:
         self._write(len(self), data)
 
@@ -47,6 +49,7 @@ class DraftBuffer(Buffer):
             last += 1
         written[first:last] = [(end, start)]
 
+    @override
     def resize(self, size: int) -> None:
         self.appended_from = None
         super().resize(size)

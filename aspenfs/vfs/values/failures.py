@@ -9,8 +9,8 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.errors import Reason
-from aspenfs.host import conditions
 from aspenfs.limits import LOST_INODES_MAX
+from aspenfs.monitoring import conditions
 from aspenfs.seams import Clock
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.records import LastFailure, decode
@@ -82,6 +82,8 @@ class Failures:
         how = "store it with `aspen secrets put`" if self._facts.get("is empty") else "write it again"
         return [
             conditions.VALUE_NOT_STORED(
-                cause, f"check it and {how}; daemon.log has the times; this warning clears after an hour"
+                cause,
+                f"check it and {how}; daemon.log has the times, and on a member the names of keys; "
+                "this warning clears after an hour",
             )
         ]

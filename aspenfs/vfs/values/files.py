@@ -3,7 +3,7 @@
 For `echo x > kv/a`, the tree's `KeyFile` sees no truncation and no write, only one call of `store`.
 """
 
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, override
 
 from aspenfs import errors
 from aspenfs.vfs.buffer import BufferedFile
@@ -129,18 +129,22 @@ class DraftFile(BufferedFile, ValueFile):
         return len(self.buffer) if self._is_changed and self.buffer.is_whole else None
 
     @property
+    @override
     def own_size(self) -> int:
         return len(self.buffer)
 
+    @override
     async def load(self) -> Value:
         return Value(self.buffer.read(0, len(self.buffer)))
 
     async def truncate(self, size: int) -> None:
         self.resize(size)
 
+    @override
     def discard(self) -> None:
         self._is_changed = False
 
+    @override
     async def commit(self) -> None:
         """Stores the draft, if there is one. After a failure the buffer refuses everything until it is
         emptied, so no fsync(2) succeeds.

@@ -6,7 +6,7 @@ Members, clients and tests differ in these. A test without a loop, for example, 
 from collections.abc import Awaitable, Callable, Collection
 from typing import NamedTuple
 
-from aspenfs.host.callers import CALLERS, Callers
+from aspenfs.host.processes.callers import CALLERS, Callers
 from aspenfs.seams import Clock
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.tasks import Tasks

@@ -29,7 +29,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
 
-from aspenfs.patience import is_patient
+from aspenfs.state_machine.patience import is_patient
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.kernel.inodes import VALUE
 from aspenfs.vfs.tree import Attr, Invalidation

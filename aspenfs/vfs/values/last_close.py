@@ -2,14 +2,14 @@
 
 The kernel sends a FLUSH for each close, and marks none as the last. `echo x > key` sends two, since the shell
 closes a copy of its descriptor before it writes. So this module searches /proc for another descriptor
-(`host/callers.py`). What follows from the answer for a draft is in `writer.py`.
+(`host/processes/callers.py`). What follows from the answer for a draft is in `writer.py`.
 """
 
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
-from aspenfs.host.callers import Process, Search
+from aspenfs.host.processes.callers import Process, Search
 from aspenfs.vfs.values.host import ValueHost
 
 _AUTHORS_MAX: Final = 64  # only the latest writers are remembered

@@ -8,8 +8,8 @@ from typing import Any, Final, Protocol
 
 from aspenfs import errors
 from aspenfs.limits import KIB, MIB
-from aspenfs.patience import NO_PATIENCE, Patience
 from aspenfs.seams import Clock
+from aspenfs.state_machine.patience import NO_PATIENCE, Patience
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.records import ValueRecord
 from aspenfs.vfs.values.failures import Failures

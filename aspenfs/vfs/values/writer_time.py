@@ -7,7 +7,7 @@ its own time, so that a crash costs it only a second of that log.
 
 from collections.abc import Sequence
 
-from aspenfs.host.callers import Callers
+from aspenfs.host.processes.callers import Callers
 
 
 class WriterTime:

@@ -10,7 +10,7 @@ from aspenfs import errors
 from aspenfs.chunks.bucket.ownership import MARKER, claim, confirm
 from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.chunks.bucket.settings import BucketPlace
-from aspenfs.host.identity import NodeIdentity
+from aspenfs.host.state_directory.identity import NodeIdentity
 from aspenfs.host.system import SystemEntropy
 from tests.chunks.bucket.memory import MemoryBucket
 

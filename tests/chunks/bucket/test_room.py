@@ -12,9 +12,9 @@ from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.chunks.bucket.settings import LOCAL, BucketPlace, ChunkSettings
 from aspenfs.chunks.objects.rows import TOTALS
 from aspenfs.control.command import Call
-from aspenfs.daemon.mount_options import parse_mount
 from aspenfs.daemon.node import Node
-from aspenfs.host.paths import StateDirectory
+from aspenfs.daemon.options.mount_options import parse_mount
+from aspenfs.host.state_directory.paths import StateDirectory
 from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.types import add, merge
 

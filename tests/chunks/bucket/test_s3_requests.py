@@ -23,7 +23,7 @@ from aspenfs.chunks.bucket.s3_bucket import S3Bucket
 from aspenfs.chunks.bucket.s3_requests import S3Requests
 from aspenfs.chunks.bucket.session import locate
 from aspenfs.chunks.bucket.transport import _Session
-from aspenfs.host.identity import NodeIdentity
+from aspenfs.host.state_directory.identity import NodeIdentity
 from aspenfs.host.system import SystemEntropy
 from tests.support.object_store.proxy import (
     Answer,
@@ -447,7 +447,7 @@ def test_endpoint_and_region_come_from_variables_or_the_profile(
 
 
 def test_botocore_is_imported_only_when_used() -> None:
-    script = "import sys, aspenfs.daemon.node, aspenfs.cli.init; sys.exit('botocore' in sys.modules)"
+    script = "import sys, aspenfs.daemon.node, aspenfs.cli.cluster.init; sys.exit('botocore' in sys.modules)"
     subprocess.run([sys.executable, "-c", script], check=True)
 
 

@@ -13,8 +13,8 @@ import pytest
 from aspenfs.chunks.local.format import digest_of
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.seams import DiskFile
-from aspenfs.sim.disk import SimDisk, SimFile, SimulatedCrash
 from tests.support.sizes import sized
+from tools.simulator.disk import SimDisk, SimFile, SimulatedCrash
 
 SEGMENT_BYTES = 4096
 

@@ -19,7 +19,7 @@ from aspenfs.chunks.local.format import (
 )
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.errors import Corrupt, NotFound, NotSupported, StorageError
-from aspenfs.sim.disk import SimDisk
+from tools.simulator.disk import SimDisk
 
 SIZE = 1000
 FIRST = "blobs/00000001.segment"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from aspenfs.chunks.local.store import ChunkStore
 from aspenfs.host.disk import RealDisk
-from aspenfs.sim.disk import SimDisk
+from tools.simulator.disk import SimDisk
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "blobs-1"
 CHUNKS = [b"x", b"first chunk " * 20, b"second chunk " * 30, b"third chunk " * 9, b"fourth"]

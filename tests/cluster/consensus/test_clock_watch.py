@@ -16,7 +16,7 @@ from aspenfs.cluster.members.peer_service import DeferredPeers
 from aspenfs.cluster.peers.network import PeerNetwork
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.daemon.status.cluster import _clock_metrics
-from aspenfs.host.identity import Incarnation
+from aspenfs.host.state_directory.identity import Incarnation
 from aspenfs.limits import CLOCK_CLEAN_S
 from aspenfs.state_machine.types import put
 from tests.support.cluster.driver import open_store

@@ -18,7 +18,7 @@ from aspenfs.cluster.raft.configuration_changes import ChangeKind
 from aspenfs.cluster.raft.messages import Message, MessageType
 from aspenfs.cluster.raft.types import Entry, EntryKind
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.host.refusals import REMOVED
+from aspenfs.host.state_directory.refusals import REMOVED
 from aspenfs.state_machine import levels
 from tests.cluster.store.lone_leader import acknowledge, propose
 from tests.cluster.store.lone_leader import store as store

@@ -15,8 +15,8 @@ from aspenfs.cluster.members.manager import CHANGE, Act, Member, MemberManager, 
 from aspenfs.cluster.peers.admission import NewMember
 from aspenfs.cluster.raft.types import NodeId
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.host import identity
-from aspenfs.host.refusals import REMOVED
+from aspenfs.host.state_directory import identity
+from aspenfs.host.state_directory.refusals import REMOVED
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.types import put
 from tests.support.cluster.store_cluster import StoreCluster, leader_of, store_cluster

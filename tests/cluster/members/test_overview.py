@@ -6,7 +6,7 @@ import pytest
 
 from aspenfs.cluster.members.overview import certificate_problem, problems, quorum
 from aspenfs.cluster.raft.types import Configuration
-from aspenfs.host.refusals import COPIED, EXPIRED, OLD_COPY, OUTDATED
+from aspenfs.host.state_directory.refusals import COPIED, EXPIRED, OLD_COPY, OUTDATED
 
 DAY_NS = 86_400 * 1_000_000_000
 NOW_NS = 50 * 365 * DAY_NS

@@ -10,9 +10,9 @@ from aspenfs import errors
 from aspenfs.cluster.members.reports import MemberReports
 from aspenfs.cluster.peers import frames
 from aspenfs.cluster.peers.network import LinkStates
-from aspenfs.host.problem import ClusterProblem
 from aspenfs.host.system import SystemClock
 from aspenfs.limits import REPORT_PROBLEM_BYTES_MAX, REPORT_PROBLEMS_MAX, REPORT_S
+from aspenfs.monitoring.problem import ClusterProblem
 from tests.support.state_machine.subject import FakeClock
 
 FULL = ClusterProblem("the disk is full", "free some space")

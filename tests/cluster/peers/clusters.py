@@ -19,7 +19,7 @@ from aspenfs.cluster.peers.certificate_manager import CertificateManager
 from aspenfs.cluster.peers.join import JoinResult, join
 from aspenfs.cluster.peers.network import PeerNetwork
 from aspenfs.cluster.peers.tickets import JoinTicket
-from aspenfs.host import identity
+from aspenfs.host.state_directory import identity
 from aspenfs.seams import Clock
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import Compare, Operation, absent, put

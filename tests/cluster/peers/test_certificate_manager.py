@@ -13,13 +13,14 @@ from aspenfs.cluster.peers import ca, credentials
 from aspenfs.cluster.peers.ca import ClusterCa
 from aspenfs.cluster.peers.certificate_manager import KEYS, RENEW, ROW_KEY, STATE, AuthorityRow, read_row
 from aspenfs.cluster.peers.credentials import NodeCredentials
-from aspenfs.host import identity
+from aspenfs.host.state_directory import identity
 from aspenfs.limits import CERTIFICATE_S
 from aspenfs.state_machine.types import delete, put
 from tests.cluster.peers.clusters import Member, Running, ShiftedClock, running_cluster
 from tests.support.cluster.nodes import in_trio_without_leaks
 from tests.support.sizes import long_only
 from tests.support.waiting import DEADLINE_S, trio_pause, until
+from tests.support.wrong_clock import just_jumped
 
 
 def keys_of(member: Member) -> list[bytes]:
@@ -75,6 +76,16 @@ async def test_a_certificate_is_renewed_when_two_thirds_of_its_time_are_over(tmp
             left_ns = ca.expires_ns(shown.certificate) - running.clock.time_ns()
             assert left_ns > int(CERTIFICATE_S * 0.9) * 10**9
         await settled(running)
+
+
+@in_trio_without_leaks
+async def test_a_member_whose_clock_has_just_jumped_keeps_its_certificate(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path) as running:
+        first = await running.found()
+        before = serial(first)
+        first.certificates._clock = just_jumped(running.clock)
+        await first.certificates._renew(read_row(running.cluster.store)[0])
+        assert serial(first) == before
 
 
 @in_trio_without_leaks

@@ -9,8 +9,8 @@ import pytest
 from aspenfs.cluster.peers import ca, credentials
 from aspenfs.cluster.wal.log import Wal
 from aspenfs.errors import Corrupt, IdentityLost, InvalidArgument
-from aspenfs.host import identity
 from aspenfs.host.disk import RealDisk
+from aspenfs.host.state_directory import identity
 from tests.support.cluster.nodes import CLOCK, ENTROPY, make_authority, make_credentials
 
 FILES = [identity.LOG_ID_FILE, identity.CA_KEY_FILE, identity.CA_BUNDLE_FILE, identity.NODE_KEY_FILE,

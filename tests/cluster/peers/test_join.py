@@ -12,7 +12,7 @@ from aspenfs import errors
 from aspenfs.cluster.peers import admission, ca, credentials, frames, tickets
 from aspenfs.cluster.peers.admission import JoinRateLimiter
 from aspenfs.cluster.peers.frames import PeerFrameType
-from aspenfs.host import identity
+from aspenfs.host.state_directory import identity
 from aspenfs.limits import JOIN_FAILURES_MAX, MEMBERS_MAX
 from aspenfs.state_machine import levels
 from tests.cluster.peers.clusters import Row, running_cluster

@@ -7,8 +7,8 @@ import pytest
 from aspenfs import errors
 from aspenfs.cluster.peers import ca, frames
 from aspenfs.cluster.peers.frames import LinkKind, PeerFrameType, PeerHello, PeerWelcome
-from aspenfs.host.refusals import OUTDATED
-from aspenfs.host.releases import PREVIOUS_LEVEL
+from aspenfs.host.installation.releases import PREVIOUS_LEVEL
+from aspenfs.host.state_directory.refusals import OUTDATED
 from aspenfs.state_machine import levels
 from tests.cluster.peers.clusters import running_cluster
 from tests.support.cluster.nodes import (

@@ -16,7 +16,7 @@ from aspenfs.cluster.peers import frames, links
 from aspenfs.cluster.peers.frames import LinkKind
 from aspenfs.cluster.peers.incarnations import IncarnationTracker
 from aspenfs.cluster.raft.messages import Message, MessageType
-from aspenfs.host.identity import Incarnation
+from aspenfs.host.state_directory.identity import Incarnation
 from aspenfs.limits import (
     PEER_QUEUE_BYTES_MAX,
     PEER_REQUEST_BYTES_MAX,

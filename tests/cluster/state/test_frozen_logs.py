@@ -10,9 +10,9 @@ import pytest
 from aspenfs.backup.new_cluster import OfflineApplier
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.wal.log import Wal
-from aspenfs.host import identity
 from aspenfs.host.disk import RealDisk
-from aspenfs.host.state_swap import STATE_DIRECTORY, WAL_DIRECTORY
+from aspenfs.host.state_directory import identity
+from aspenfs.host.state_directory.state_swap import STATE_DIRECTORY, WAL_DIRECTORY
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine.apply import state_hash
 from tests.support import frozen_clusters

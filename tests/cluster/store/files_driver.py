@@ -18,12 +18,12 @@ from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.features.files.core.check import FilesystemCheck
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
-from aspenfs.sim.disk import SimDisk
 from aspenfs.vfs.tree import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, SetAttr, Usage
 from tests.support.cluster.driver import hash_of
 from tests.support.faults.load_model import Model, Operation, Seen, pattern
 from tests.support.files.volumes import CALLER
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
+from tools.simulator.disk import SimDisk
 
 WAL_SEGMENT_BYTES = 1 << 16  # so that the log rolls over and is trimmed
 SEGMENT_BYTES = 1 << 18

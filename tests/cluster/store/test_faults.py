@@ -14,11 +14,11 @@ from aspenfs import errors
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.limits import MIB, OVERLAY_BYTES_MAX
-from aspenfs.sim.disk import SimDisk
 from aspenfs.state_machine import commands
 from aspenfs.state_machine.types import Event, delete, put
 from tests.support.cluster.driver import fill, hash_of, load, open_store, running, until_it_accepts
 from tests.support.waiting import until
+from tools.simulator.disk import SimDisk
 
 
 def test_after_a_failed_sync_every_call_raises_and_run_ends(tmp_path: Path) -> None:

@@ -18,8 +18,9 @@ from aspenfs.cluster.store import history_compaction, writer
 from aspenfs.cluster.store.disk_space import DiskReserve
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.limits import MIB
-from aspenfs.state_machine import history, keys, levels, retention, spared
+from aspenfs.state_machine import keys, levels
 from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.history import history, retention, spared
 from aspenfs.state_machine.memory_state import MemoryState
 from aspenfs.state_machine.state import internal
 from aspenfs.state_machine.types import Record, append, delete, delete_range, merge, put

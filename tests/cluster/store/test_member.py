@@ -29,7 +29,7 @@ from aspenfs.cluster.store.divergence import (
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.cluster.transfer import client
 from aspenfs.cluster.transfer.server import StateTransferServer
-from aspenfs.host import identity, state_swap
+from aspenfs.host.state_directory import identity, state_swap
 from aspenfs.state_machine import commands
 from aspenfs.state_machine.types import put
 from tests.support.cluster.compared import PLENTY

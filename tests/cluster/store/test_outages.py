@@ -7,10 +7,10 @@ import trio
 
 from aspenfs.cluster.store.outage_detector import FILE_NAME, LeadershipSample, OutageDetector
 from aspenfs.limits import LEASE_OUTAGES_MAX, LEASE_RETURN_MS, LEASE_TIME_WRITE_MS
+from aspenfs.state_machine.clocks.outages import Outages
 from aspenfs.state_machine.commands import LEASE_KEEPALIVE, Command
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.memory_state import MemoryState
-from aspenfs.state_machine.outages import Outages
 from aspenfs.state_machine.types import put
 from tests.support.cluster.store_cluster import store_cluster
 from tests.support.state_machine.entries import run, settle

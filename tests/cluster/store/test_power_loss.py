@@ -17,9 +17,9 @@ import pytest
 import trio
 
 from aspenfs.cluster.store.node_store import NodeStore
-from aspenfs.sim.disk import SimDisk, SimulatedCrash
 from tests.support.cluster.driver import hash_of, load, open_store
 from tests.support.sizes import sized
+from tools.simulator.disk import SimDisk, SimulatedCrash
 
 TRANSACTIONS = 80
 SEGMENT_BYTES = 8 << 10  # so that the log rolls over and is trimmed many times

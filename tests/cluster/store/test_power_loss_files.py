@@ -13,9 +13,9 @@ import pytest
 import trio
 
 from aspenfs.errors import StorageError
-from aspenfs.sim.disk import SimDisk, SimulatedCrash
 from tests.cluster.store.files_driver import Life, Stack
 from tests.support.sizes import sized
+from tools.simulator.disk import SimDisk, SimulatedCrash
 
 BURSTS = 120
 

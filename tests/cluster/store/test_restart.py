@@ -11,10 +11,10 @@ from aspenfs import errors
 from aspenfs.cluster.state import quarantine, recovery
 from aspenfs.cluster.wal.log import Wal, WalFrameKind
 from aspenfs.host.disk import RealDisk
-from aspenfs.sim.disk import SimDisk
 from aspenfs.state_machine.types import put
 from tests.support.cluster.driver import SEGMENT_BYTES, fill, hash_of, load, open_store, running
 from tests.support.waiting import until
+from tools.simulator.disk import SimDisk
 
 ENTRIES = 8
 

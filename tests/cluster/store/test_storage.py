@@ -3,7 +3,7 @@
 from contextlib import closing
 
 from aspenfs.cluster.store.storage import open_storage
-from aspenfs.host import identity
+from aspenfs.host.state_directory import identity
 from aspenfs.host.system import SystemEntropy
 from aspenfs.limits import MIB
 

@@ -8,8 +8,8 @@ import pytest
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.transfer.client import install, reset_log
 from aspenfs.cluster.wal.log import Wal, WalFrameKind
-from aspenfs.host import state_swap
 from aspenfs.host.disk import RealDisk
+from aspenfs.host.state_directory import state_swap
 from tests.support.cluster.killed import killed_at
 from tests.support.cluster.transfer_wire import filled, record
 

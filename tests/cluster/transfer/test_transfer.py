@@ -13,8 +13,8 @@ from aspenfs.cluster.transfer import client
 from aspenfs.cluster.transfer.client import FetchedState, StateTransferClient, StateTransferProgress
 from aspenfs.cluster.transfer.server import StateTransferServer
 from aspenfs.errors import Closed, Corrupt, NoSpace, PeerUnreachable
-from aspenfs.host import state_swap
 from aspenfs.host.disk import RealDisk
+from aspenfs.host.state_directory import state_swap
 from aspenfs.state_machine.apply import state_hash
 from tests.support.cluster.transfer_wire import META, Wire, filled, items, record
 from tests.support.state_machine.subject import FakeEntropy

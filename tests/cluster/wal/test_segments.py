@@ -7,8 +7,8 @@ import pytest
 
 from aspenfs.cluster.wal.format import segment_name
 from aspenfs.cluster.wal.segments import SegmentPool
-from aspenfs.sim.disk import SimDisk
 from tests.support.cluster.wal_driver import CLUSTER, SEGMENT_BYTES, open_wal
+from tools.simulator.disk import SimDisk
 
 
 def test_a_bug_in_the_thread_is_raised_when_a_segment_is_needed() -> None:

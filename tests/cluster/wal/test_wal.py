@@ -14,10 +14,10 @@ from aspenfs.cluster.wal.log import Wal, WalFrameKind, verify
 from aspenfs.errors import Closed, StorageError, TxnTooLarge
 from aspenfs.host.disk import RealDisk
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
-from aspenfs.sim.disk import SimDisk
 from tests.support.cluster.wal_driver import CLUSTER, SEGMENT_BYTES, open_wal
 from tests.support.waiting import DEADLINE_S, pause
 from tools.inspect_wal import main as inspect
+from tools.simulator.disk import SimDisk
 
 
 def _fill(wal: Wal, count: int, *, size: int = 300, term: int = 1) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from aspenfs.cluster.wal.log import Wal, WalFrameKind
 from aspenfs.errors import SyncFailed
-from aspenfs.sim.disk import SimDisk
+from tools.simulator.disk import SimDisk
 
 CLUSTER = bytes(range(16))
 

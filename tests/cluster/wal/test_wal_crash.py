@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from aspenfs.sim.disk import SimDisk, SimulatedCrash
 from tests.support.cluster.wal_driver import Driver
 from tests.support.sizes import sized
+from tools.simulator.disk import SimDisk, SimulatedCrash
 
 ACTIONS = 60
 

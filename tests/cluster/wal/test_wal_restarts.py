@@ -17,8 +17,8 @@ from aspenfs.cluster.wal.format import (
 from aspenfs.cluster.wal.log import Wal, WalFrameKind, verify
 from aspenfs.cluster.wal.tail import PAGE_BYTES
 from aspenfs.errors import Corrupt
-from aspenfs.sim.disk import SimDisk, SimulatedCrash
 from tests.support.cluster.wal_driver import CLUSTER, open_wal
+from tools.simulator.disk import SimDisk, SimulatedCrash
 
 SECTOR = 512
 

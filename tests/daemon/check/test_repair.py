@@ -22,7 +22,7 @@ from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.row_salvage import collect
 from aspenfs.cluster.store import salvage
 from aspenfs.daemon.check.node import CheckFinding
-from aspenfs.host import identity
+from aspenfs.host.state_directory import identity
 from aspenfs.host.system import SystemEntropy
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.types import put

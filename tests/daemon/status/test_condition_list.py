@@ -6,10 +6,10 @@ import msgpack
 import trio
 
 from aspenfs.daemon.status.health_checks import PacedCheck
-from aspenfs.events.core.cluster_events import ObservedCluster, ObservedMember
-from aspenfs.events.core.condition_events import SETTLE_NS, ConditionLog
-from aspenfs.host import conditions
+from aspenfs.features.events.core.cluster_events import ObservedCluster, ObservedMember
+from aspenfs.features.events.core.condition_events import SETTLE_NS, ConditionLog
 from aspenfs.host.system import SystemClock, SystemEntropy
+from aspenfs.monitoring import conditions
 from aspenfs.state_machine import journal
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import put

@@ -8,15 +8,15 @@ import trio
 
 from aspenfs import errors
 from aspenfs.backup import schedule
-from aspenfs.daemon import last_mount
-from aspenfs.daemon.mount_options import parse_mount
+from aspenfs.daemon.options import last_mount
+from aspenfs.daemon.options.mount_options import parse_mount
 from aspenfs.daemon.status.backups import BackupStatus, ClusterSchedules
 from aspenfs.daemon.status.certificates import CertificateExpiry
 from aspenfs.daemon.status.next_start import NextStart
 from aspenfs.features.secrets.service.expiries import ExpiryMonitor
 from aspenfs.features.secrets.service.renewer import CertificateRenewer
-from aspenfs.host import identity
-from aspenfs.host.paths import StateDirectory
+from aspenfs.host.state_directory import identity
+from aspenfs.host.state_directory.paths import StateDirectory
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.memory_store import MemoryStore

@@ -4,15 +4,18 @@ import os
 import shutil
 import stat
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+import trio
+import trio.testing
 
 from aspenfs import errors
-from aspenfs.daemon import unsaved_folder
+from aspenfs.daemon.mount import unsaved_folder
+from aspenfs.daemon.mount.unsaved_folder import folder_of
+from aspenfs.daemon.status import kept_files
 from aspenfs.daemon.status.kept_files import KeptFiles
-from aspenfs.daemon.unsaved_folder import folder_of
-from aspenfs.host import paths
+from aspenfs.host.state_directory import paths
 from aspenfs.vfs.handles import Handle
 from aspenfs.vfs.tree import OpenFile
 from aspenfs.vfs.writes import UnsavedWrite
@@ -73,6 +76,7 @@ async def test_the_name_says_how_the_bytes_were_written(tmp_path, offsets, endin
         files = await host.files()
     assert files == [(f"files%2F100%25 a.{ending}", b"x\nx\n")]
     assert host.named() == "files/100% a"
+    assert f"in {host.folder}/{os.geteuid()}/;" in host.kept.warnings()[0].advice
 
 
 @in_trio
@@ -131,6 +135,7 @@ async def test_each_user_has_their_own_bytes_and_limit(tmp_path, monkeypatch):
         ("files%2Fmore.incomplete", b""),
         ("files%2Flog.append", b"fits"),
     ]
+    assert f"in {host.folder}/, in a folder for each uid;" in host.kept.warnings()[0].advice
     for path in host.folder.rglob("*"):
         status = path.stat()
         assert status.st_uid == int(path.relative_to(host.folder).parts[0])
@@ -205,3 +210,20 @@ def test_the_folder_of_a_client_outlasts_a_reboot(tmp_path, monkeypatch, uid, ab
     folders = {folder_of(paths.client_directory(uid, mountpoint).path) for mountpoint in ("/mnt/a", "/srv/a")}
     assert len(folders) == 2
     assert {folder.parent for folder in folders} == {tmp_path / above / "aspenfs-unsaved"}
+
+
+@pytest.mark.parametrize(("count", "scans"), [(1, 20), (4, 5)])
+def test_a_folder_with_many_files_is_read_less_often(tmp_path, monkeypatch, count, scans):
+    monkeypatch.setattr(kept_files, "_SCANNED_FILES_A_S", 1)
+
+    async def main():
+        host = Host(tmp_path)
+        for number in range(count):
+            await host.refuse(host.open(b"files/%d" % number), None, b"x")
+        await host.kept.write()
+        host.kept.write = AsyncMock()
+        with trio.move_on_after(20.5):
+            await host.kept.run()
+        assert host.kept.write.await_count == scans
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

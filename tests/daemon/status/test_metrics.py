@@ -5,7 +5,7 @@ import re
 from aspenfs.daemon.status.metric_help import HELP
 from aspenfs.daemon.status.metrics import SUCCESSORS, for_prometheus, timing_series
 from aspenfs.features.cluster_status.tree.tree import metrics
-from aspenfs.histogram import new_timings
+from aspenfs.monitoring.histogram import new_timings
 
 
 def test_a_released_name_stays_beside_its_successor_and_series_of_one_name_are_together() -> None:

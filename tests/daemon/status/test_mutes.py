@@ -7,8 +7,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.daemon.status.mutes import Mutes
-from aspenfs.host.conditions import Condition
 from aspenfs.host.system import SystemClock, SystemEntropy
+from aspenfs.monitoring.conditions import Condition
 from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.trio_loop import in_trio
 

@@ -6,7 +6,7 @@ import trio
 from trio.testing import MockClock
 
 from aspenfs.daemon.status.overview import LastHour
-from aspenfs.histogram import new_timings
+from aspenfs.monitoring.histogram import new_timings
 
 
 def test_the_last_hour_has_each_minute_apart_and_costs_one_sample_a_minute():

@@ -6,7 +6,7 @@ import trio
 import trio.testing
 
 from aspenfs.daemon.status.recent_events import RecentEvents
-from aspenfs.events.core.cluster_events import ObservedCluster, ObservedMember
+from aspenfs.features.events.core.cluster_events import ObservedCluster, ObservedMember
 from aspenfs.limits import EVENTS_MAX
 
 

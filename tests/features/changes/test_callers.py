@@ -15,7 +15,7 @@ from tests.support.trio_loop import in_trio
 
 
 class EmptyList(ChangeList):
-    async def _list(self, caller, params, send):
+    async def _list(self, caller, params, send, page=None):
         return []
 
 

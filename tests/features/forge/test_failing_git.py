@@ -9,9 +9,9 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.forge.core.trial_merge import write_merge
 from aspenfs.features.forge.service import mirrors
-from aspenfs.features.forge.service.git_process import capture_git, run_with_rlimits
-from aspenfs.features.forge.service.repository_cache import run_git
-from aspenfs.features.forge.service.scratch import ScratchRepository
+from aspenfs.features.forge.service.git.git_process import capture_git, run_with_rlimits
+from aspenfs.features.forge.service.git.repository_cache import run_git
+from aspenfs.features.forge.service.git.scratch import ScratchRepository
 from tests.support.forge.hosted import Hosted
 from tests.support.forge.packs import commit_of, pack_of
 from tests.support.trio_loop import in_trio

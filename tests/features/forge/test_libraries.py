@@ -9,7 +9,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core.objects.pack_format import name_of
 from aspenfs.features.forge.core.refs.connectivity import ProvenIds
 from aspenfs.features.forge.core.refs.tags import highest_tags, newest_tags
-from aspenfs.features.forge.service.pack_verification import index_small_pack
+from aspenfs.features.forge.service.git.pack_verification import index_small_pack
 from tests.features.forge.paths import Paths
 from tests.support.forge.forges import Bytes
 from tests.support.forge.packs import commit_of, pack_of

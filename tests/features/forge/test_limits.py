@@ -15,8 +15,8 @@ from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.core.tracker.items import APPROVE
 from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX, REVIEWS_MAX
-from aspenfs.features.forge.service import pack_reader
-from aspenfs.features.forge.service.pack_verification import DiskSource, index_pack
+from aspenfs.features.forge.service.git import pack_reader
+from aspenfs.features.forge.service.git.pack_verification import DiskSource, index_pack
 from tests.support.forge.forges import Bytes
 from tests.support.forge.hosted import Hosted
 from tests.support.forge.packs import commit_of, entry, number, pack_of
@@ -136,7 +136,7 @@ async def test_objects_are_found_when_not_all_indexes_fit_in_memory(
 async def test_a_pack_that_inflates_beyond_the_limit_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aspenfs.features.forge.service.pack_verification.INFLATED_BYTES_MAX", 0)
+    monkeypatch.setattr("aspenfs.features.forge.service.git.pack_verification.INFLATED_BYTES_MAX", 0)
     (tmp_path / "pack").write_bytes(pack_of(*commit_of(bytes(4 << 20))))
     with DiskSource(tmp_path / "pack") as file, pytest.raises(errors.Corrupt, match="inflate to"):
         await index_pack(file, tmp_path)

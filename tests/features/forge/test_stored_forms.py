@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from aspenfs.access.core.identity.index import IdentityIndex
+from aspenfs.features.access.core.identity.index import IdentityIndex
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.tracker.importer import SourceEntry
 from aspenfs.features.forge.tree.principals import PrincipalResolver
@@ -22,7 +22,10 @@ from tests.support.trio_loop import in_trio
 
 def team_on(store, chunks):
     team = Team()
-    team.store, team.forge = store, Forge(store, chunks, FakeClock(), FakeEntropy(), lambda: "n1")
+    team.store, team.forge = (
+        store,
+        Forge(store=store, chunks=chunks, clock=FakeClock(), entropy=FakeEntropy(), host=lambda: "n1"),
+    )
     store.observe(team.forge.apply, (b"g/",))
     return team
 

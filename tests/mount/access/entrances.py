@@ -19,7 +19,7 @@ from typing import NamedTuple
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.features.client_mounts.core import credentials
-from aspenfs.host.paths import choose_socket
+from aspenfs.host.state_directory.paths import choose_socket
 from tests.support.mount.bare_client import BareClient, Disconnected, top
 from tests.support.mount.users import acting_as
 from tests.support.waiting import DEADLINE_S
@@ -309,7 +309,7 @@ ENTRANCES = [
         (
             "client mount",
             "token",
-            "client_mounts/service/registry client_mounts/service/session",
+            "client_mounts/service/registry client_mounts/service/member/session",
             client_mount,
         ),
         (
@@ -319,8 +319,9 @@ ENTRANCES = [
             request("/api/v1/export/line", {"name": "e"}),
         ),
         ("aspen share by HTTP", "token", "client_mounts/web/share_api", request("/api/v1/share/list", {})),
+        ("a share's page", "token", "client_mounts/web/files/people", page("/~files/team")),
         ("a client that the person owns", "owner", "", owned_client),
-        ("the page of people", "token", "site/web/people", page("/people")),
+        ("the page of people", "token", "site/web/people/people", page("/people")),
         (
             "aspen identity by HTTP",
             "token",
@@ -403,7 +404,12 @@ ENTRANCES = [
             "kv/service/user_rpc kv/tree/rights",
             lambda person: partial(succeeds, users_socket(person).txn, [], [_PUT]),
         ),
-        ("earlier values", "uid", "kv/service/history", call("kv.history", start=b"open/", end=b"open0")),
+        (
+            "earlier values",
+            "uid",
+            "kv/service/history/history",
+            call("kv.history", start=b"open/", end=b"open0"),
+        ),
         ("a rollback to a state", "uid", "kv/feature", _rewind),
         ("a watch by socket", "uid", "", watch("kv.watch", start=b"changes/", end=b"changes0")),
         (

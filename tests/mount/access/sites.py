@@ -4,7 +4,7 @@ import itertools
 import ssl
 import time
 
-from aspenfs.access.core.fields import show_time
+from aspenfs.features.access.core.fields import show_time
 from aspenfs.features.client_mounts.core import credentials
 from tests.mount.access.entrances import (
     SSH_UID,

@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from aspenfs.access.core.logins import challenge
+from aspenfs.features.access.core.logins import challenge
 from tests.mount.access.entrances import (
     ENTRANCES,
     REFS,
@@ -56,11 +56,13 @@ _ADMITS = re.compile(
 # A link gives no session, and test_invitations.py has the events that end it.
 # `kv.retention` gives a local user only the reach of the history, which is also in the status.
 # `setup.places` gives a local user only the addresses of the cluster, and no stored data.
+# `claim.hold` only restricts the changes of its caller's own job.
 NO_ENTRANCES = """
     access/core/router access/core/logins/cert/method client_mounts/service/rpc
-    forge/service/import_rpc forge/service/rpc hooks/service/handlers secrets/tree/system
+    forge/service/import_rpc forge/service/rpc hooks/service/handlers secrets/tree/engines/system
     forge/web/rights hooks/tree/files secrets/core/pki/renewal setup/service/requests forge/tree/unfinished
-    access/service/config site/web/invitation setup/service/rpc kv/service/retention
+    access/service/config site/web/people/invitation setup/service/rpc kv/service/history/retention
+    daemon/mount/claims
 """
 
 
@@ -152,6 +154,8 @@ def test_access_ends_at_every_entrance_and_only_where_it_should():
         site = Site(stack.enter_context)
         people = {name: Person(site, name, uid) for uid, name in enumerate(EVENTS, 5001)}
         site.admin.call("forge.set", name="app", writers=EVENTS)
+        site.admin.write("identity/group", name="nobody-yet")  # the people's policy admits them to the share
+        site.cluster[1].aspen("share", "files/team", "--with", "@nobody-yet")
         probes = {(person, one): one.open(person) for person in people.values() for one in ENTRANCES}
         lapsing = [(people["expired"], one) for one in ENTRANCES if one.proof in SHORT_LIVED]
         check({cell: probe for cell, probe in probes.items() if cell not in lapsing})

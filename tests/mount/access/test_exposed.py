@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from aspenfs.access.core.audit.repeats import READS
+from aspenfs.features.access.core.audit.repeats import READS
 from tests.support.control.calling import REFUSED, Aspen
 from tests.support.mount import releases
 from tests.support.mount.clients import ClientHost, open_secrets

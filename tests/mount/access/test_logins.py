@@ -16,7 +16,7 @@ import trio
 from aspenfs import errors
 from aspenfs.features.client_mounts.core import credentials, key_proof
 from aspenfs.features.client_mounts.core.protocol import LoginRequest
-from aspenfs.features.client_mounts.service import dial
+from aspenfs.features.client_mounts.service.client import dial
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import BIN, alive

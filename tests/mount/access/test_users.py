@@ -22,7 +22,7 @@ from aspenfs.client.connection import ControlClient
 from aspenfs.client.keys import follow_records
 from aspenfs.control import protocol, shares
 from aspenfs.features.kv.service.user_leases import NO_LEASE, USER_LEASES_MAX
-from aspenfs.host.paths import choose_socket, users_socket
+from aspenfs.host.state_directory.paths import choose_socket, users_socket
 from aspenfs.state_machine.types import prefix_end
 from tests.mount.access import entrances
 from tests.support.mount import releases
@@ -513,7 +513,7 @@ def test_service_of_the_manual_follows_its_key_as_nobody_through_a_restart(mount
 
 
 def test_user_without_a_node_finds_that_of_root(mount, monkeypatch):
-    monkeypatch.setattr("aspenfs.host.paths.ROOT_STATE_DIR", mount.state)
+    monkeypatch.setattr("aspenfs.host.state_directory.paths.ROOT_STATE_DIR", mount.state)
     directory = mount.base / "home"  # below tmp_path, the path of the socket may be too long
     home, own = {"HOME": str(directory)}, directory / ".local/state/aspenfs"
     assert choose_socket({}, NOBODY) == choose_socket(home, NOBODY) == users_socket(mount.state, 0)

@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 import pytest
 
 from aspenfs.client.connection import ControlClient
-from aspenfs.host.paths import choose_socket
+from aspenfs.host.state_directory.paths import choose_socket
 from aspenfs.stored.changes import SAVE_NS
 from tests.support.forge.gits import make
 from tests.support.mount import releases

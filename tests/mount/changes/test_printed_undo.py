@@ -6,7 +6,7 @@ import time
 import pytest
 
 from aspenfs.client.connection import ControlClient
-from aspenfs.host.paths import choose_socket
+from aspenfs.host.state_directory.paths import choose_socket
 from aspenfs.stored.changes import SAVE_NS
 from tests.support.mount.clients import open_secrets
 from tests.support.mount.clusters import Cluster

@@ -50,7 +50,8 @@ def test_a_common_act_is_one_plain_line(node):
         "identity sign-out kim": "signed out kim",
         "account invite kim --reset": "made a password link for kim",
         "account invite kim --withdraw": "withdrew the password link of kim",
-        "account add ann --group ops": "added the account ann to @ops",
+        "account add ann --group ops": "linked a login to ann, and added ann to @people, "
+        "and added ann to @ops, and wrote the user ann",
         "identity group ops --add kim --remove lee": "added kim to @ops and removed lee from @ops",
         "identity group ops --add lee --policies wide": "added lee to @ops (policies=wide)",
         "secrets allow @ops secret/prod/": "shared secret/prod/ with @ops",
@@ -69,6 +70,26 @@ def test_a_common_act_is_one_plain_line(node):
     assert (line["action"], line["path"]) == ("forge.create", "forge/shop")
     assert line["detail"] == "name=shop writers=[kim]"
     assert len(listed_after(node, "aspen account invite max", "--all")) == 4
+
+
+@pytest.mark.parametrize(
+    ("command", "name", "words"),
+    [
+        ("account invite {} --group ops", "first", "AlreadyExists tried to invite first to @ops"),
+        ("account invite {} --reset", "absent1", "NotFound tried to make a password link for absent1"),
+        (
+            "account invite {} --withdraw",
+            "absent2",
+            "NotFound tried to withdraw the password link of absent2",
+        ),
+        ("identity sign-out {}", "absent3", "NotFound tried to sign out absent3"),
+        ("identity revoke {}", "absent4", "NotFound tried to revoke the credentials of absent4"),
+        ("account remove {} --yes", "absent5", "NotFound tried to remove absent5"),
+    ],
+)
+def test_a_refused_act_is_audited_with_its_error(node, command, name, words):
+    node.sh(f"! aspen {command.format(name)}")
+    assert words in " ".join(node.aspen("audit", "search", "root").decode().split())
 
 
 def test_a_dry_run_is_no_act_but_the_revocation_of_a_token_is(node):

@@ -2,7 +2,9 @@
 
 import contextlib
 import os
+import signal
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from operator import attrgetter
 
 import pytest
@@ -13,7 +15,7 @@ from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.evaluating import Caller
 from tests.support.mount.networks import ProxyNetwork
-from tests.support.waiting import DEADLINE_S, wait_for
+from tests.support.waiting import DEADLINE_S, pause, wait_for
 
 SMALL_LOG = True
 pytestmark = pytest.mark.mount
@@ -116,3 +118,33 @@ def test_fstat_gives_the_times_that_the_file_keeps(world, caller) -> None:
     caller.prepare("write(f, b'+') and fchmod(f, 0o640) or (seen := fstat(f)) and close(f)")
     stored = (world.stored / "exact").stat()
     assert caller("seen.st_mtime_ns", "seen.st_ctime_ns") == f"{stored.st_mtime_ns} {stored.st_ctime_ns}"
+
+
+def test_a_restart_of_the_client_keeps_the_attributes_that_no_member_has_seen(world, caller) -> None:
+    create(caller, "restarted")
+    proxy = world.proxies[world.host.wait_connected()]
+    proxy.there.hold()
+    assert caller("write(f, b'+') and fchmod(f, 0o640)", "utime(f, (7, 7))") == "ok ok"
+    with losses.reconnecting(world.host), ThreadPoolExecutor() as pool:
+        restart = pool.submit(world.host.restart)
+        pause(1.5)  # the restart begins to wait for the member's answers
+        proxy.call(proxy.heal)
+        restart.result()
+    assert caller("close(f)") == "ok"
+    assert summary((world.stored / "restarted").stat()) == (0o100640, 0, 0, 7, 4)
+
+
+def test_no_write_lands_without_a_mode_that_a_crash_of_the_client_has_lost(world, caller) -> None:
+    stored = world.stored / "crashed"
+    create(caller, "crashed")
+    caller.prepare("fchmod(f, 0o644)", "fsync(f)")
+    proxy = world.proxies[world.host.wait_connected()]
+    proxy.there.hold()
+    assert caller("write(f, b'+') and fchmod(f, 0o600)") == "ok"
+    with losses.reconnecting(world.host):
+        os.kill(world.host.pid, signal.SIGKILL)
+        proxy.call(proxy.reset)
+        proxy.call(proxy.heal)
+        world.host.await_successor()
+    assert caller("write(f, b'private')", "close(f)") == "EIO EIO"
+    assert (stored.stat().st_mode, stored.read_text()) == (0o100644, "one")

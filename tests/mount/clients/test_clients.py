@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs.features.client_mounts.core import credentials
-from aspenfs.host.paths import client_directory
+from aspenfs.host.state_directory.paths import client_directory
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.mounting import BIN, ROOT, alive, kill_with_keeper

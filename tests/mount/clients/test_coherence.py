@@ -22,7 +22,7 @@ from typing import Final
 import pytest
 
 from aspenfs.features.client_mounts.core.protocol import ENTRIES_MAX, NAMES_MAX
-from aspenfs.features.client_mounts.service.client_cache import INODES_MAX
+from aspenfs.features.client_mounts.service.member.client_cache import INODES_MAX
 from tests.support.mount import cases_coherence, cases_locks, cases_paths
 from tests.support.mount.calls import Directory
 from tests.support.mount.clusters import Cluster

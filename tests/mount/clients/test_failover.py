@@ -19,7 +19,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.protocol import SESSION_S
-from aspenfs.features.client_mounts.service import credentials_file
+from aspenfs.features.client_mounts.service.client import credentials_file
 from tests.support.faults.chaos_faults import SmallDisk
 from tests.support.mount import losses, residents
 from tests.support.mount.clients import EVERYTHING, ClientHost, add_client, make_export, open_secrets
@@ -161,8 +161,25 @@ def open_files(caller: Caller) -> Caller:
     )
 
 
-def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
+def stored_in(scene: Scene, tree: str, *names: str) -> list[str]:
+    return scene.other.sh(f"cd {tree}; grep -h '' {' '.join(names)}").split()
+
+
+def check_locks(scene: Scene, caller: Caller, tree: str, column: str) -> None:
+    """Checks the locked files, and gives up each lock that is lost."""
     has_locks = column != DISMISSAL
+    for name in ("flocked", "ranged"):
+        found = caller(f"put({name})", f"ftruncate({name}, 3)", f"put(open({name!r}, O_RDWR | O_SYNC))")
+        assert found == ("ok ok ok" if has_locks else "EIO EIO EIO"), (tree, name)
+    assert stored_in(scene, tree, "flocked", "ranged") == ["new" if has_locks else "old"] * 2, tree
+    if has_locks:
+        assert scene.is_locked(f"{tree}/flocked")
+    else:
+        assert caller("rename('closed', 'closed.1')") == "EIO", tree
+        caller("flock(flocked, LOCK_EX)", "close(ranged)")
+
+
+def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
     found = {
         name: caller(f"get({name})", f"put({name})", f"fsync({name})")
         for name in ("clean", "moved", "taken", "written")
@@ -170,30 +187,18 @@ def check_files(scene: Scene, caller: Caller, tree: str, column: str) -> None:
     found |= {
         "closed": caller("close(closed)", "rename('closed', 'closed.1')"),
         "unlinked": caller("get(unlinked)", "put(unlinked) or fsync(unlinked)"),
-        **{
-            name: caller(f"put({name})", f"ftruncate({name}, 3)", f"put(open({name!r}, O_RDWR | O_SYNC))")
-            for name in ("flocked", "ranged")
-        },
+        "flocked": caller("put(flocked)", "fsync(flocked)"),
     }
     # An evicted client may be faster than the file's deletion.
     keeps_unlinked = column != DISMISSAL or found["unlinked"] == "old ok"
     assert found == {
         **dict.fromkeys(("clean", "moved", "taken"), "old ok ok"),
         "written": "new ok ok",
-        "closed": "ok ok" if has_locks else "ok EIO",
+        **dict.fromkeys(("closed", "flocked"), "ok ok"),
         "unlinked": "old ok" if keeps_unlinked else "ESTALE ESTALE",
-        **dict.fromkeys(("flocked", "ranged"), "ok ok ok" if has_locks else "EIO EIO EIO"),
     }, tree
-    closed = "closed.1" if has_locks else "closed"
-    expected = dict.fromkeys(("clean", "moved.1", "taken.1", "written", closed), "new")
-    expected |= dict.fromkeys(("flocked", "ranged"), "new" if has_locks else "old")
-    stored = scene.other.sh(f"cd {tree}; grep '' {' '.join(expected)}")
-    assert dict(line.split(":") for line in stored.split()) == expected, tree
-    if has_locks:
-        assert scene.is_locked(f"{tree}/flocked")
-    else:
-        assert caller("flock(flocked, LOCK_EX)", "put(flocked)", "fsync(flocked)") == "ok ok ok"
-        assert caller("close(ranged)", "rename('closed', 'closed.1')").endswith(" ok")
+    names = "clean", "moved.1", "taken.1", "written", "closed.1", "flocked"
+    assert stored_in(scene, tree, *names) == ["new"] * len(names), tree
 
 
 def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> None:
@@ -214,12 +219,13 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
     with scene.busy(column), losses.reconnecting(scene.host):
         fault(scene)
 
-    for tree, caller in callers.items():
-        check_files(scene, caller, tree, column)
+    for check in (check_locks, check_files):  # until both callers give up their lost locks, neither can write
+        for tree, caller in callers.items():
+            check(scene, caller, tree, column)
     if unnamed("get(f)") == "new" or column != DISMISSAL:
         assert unnamed("link(f'/proc/self/fd/{f}', 'named', src_dir_fd=f)", "close(f)") == "ok ok"
         assert other.sh("cat files/named") == "new"
-    has_draft = column not in (OWN_CRASH, DISMISSAL)  # the latter has cost locks, which may guard it
+    has_draft = column != OWN_CRASH
     found = reader("get(small)", "get(large)", "write(draft, b'w')", "close(draft)")
     assert found == "old 00000000 " + ("1 ok" if has_draft else "EIO EIO")
     assert host.sh(f"cat {secrets}/draft") == ("new" if has_draft else "old")
@@ -230,15 +236,12 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
     assert patient("flock(f, LOCK_UN)") == "ok"
     assert wait_for(lambda: not scene.is_locked("files/wanted"), DEADLINE_S)
     assert host.figure("lost_locks_total") == (4 if column == DISMISSAL else 0)
-    if column == DISMISSAL:
-        with pytest.raises(errors.Lost):
-            host.call("sync")
-    elif column == OWN_CRASH:  # it may report a busy program's write
+    if column == OWN_CRASH:  # it may report a busy program's write
         with contextlib.suppress(errors.Lost):
             host.call("sync")
     host.call("sync")
     if column == DISMISSAL:
-        assert "a member was lost" in host.aspen("status", check=False).decode()
+        assert "the connection to a member was lost" in host.aspen("status", check=False).decode()
 
 
 USUAL: Final = {Scene.kill: DEATH, Scene.restart: RESTART}
@@ -412,7 +415,8 @@ def test_an_unsynced_write_lands_late_unless_its_lock_is_lost(scene: Scene, is_l
         assert caller("fsync(g)", "get(g)", "close(h)") == "ok new ok"
         return
     assert caller("fsync(g)", "fsync(g)", "get(g)") == "EIO ok two"
-    assert caller("put(f)", "put(f)", "put(f)", "fsync(f)", "fsync(f)") == "EIO EIO ok EIO ok"
+    assert caller("put(f)", "flock(lock, LOCK_UN)", "put(f)", "fsync(f)") == "EIO ok EIO EIO"
+    assert scene.other.sh("cat files/a files/b") == "twotwo"
     assert caller("close(dup(h))", "close(h)", "rename('b', 'c')") == "EIO EIO EIO"
     assert caller(*["fsync(open('b', O_RDONLY))"] * 2) == "EIO ok"
 
@@ -635,7 +639,9 @@ def test_a_new_line_lets_a_revoked_client_in_again_on_the_same_mount(scene: Scen
     assert wait_for(lambda: not scene.is_locked("files/b"), DEADLINE_S)
     host.attach(add_client(scene.other, f"for-{scene.name}", scene.name))
     host.wait_connected()
-    assert caller("get(f)", "put(f)", "fsync(f)", "put(g)") == "old ok ok EIO"
+    # The lost lock stops its job's writes to any file, until the job gives it up.
+    assert caller("get(f)", "put(g)", "put(open('a', O_RDWR))") == "old EIO EIO"
+    assert caller("flock(g, LOCK_UN)", "put(f)", "fsync(f)") == "ok ok ok"
 
 
 @long_only

@@ -24,8 +24,8 @@ from aspenfs.cluster.peers import frames
 from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.features.client_mounts.core import credentials, protocol
 from aspenfs.features.client_mounts.core.protocol import Notice, Reference
-from aspenfs.features.client_mounts.service.client_cache import INODES_MAX, REMOVED_BYTES_MAX
-from aspenfs.features.client_mounts.service.session import LARGE_SECRETS_MAX, LOCKS_MAX
+from aspenfs.features.client_mounts.service.member.client_cache import INODES_MAX, REMOVED_BYTES_MAX
+from aspenfs.features.client_mounts.service.member.session import LARGE_SECRETS_MAX, LOCKS_MAX
 from aspenfs.limits import FILE_BYTES_MAX, MIB, WAL_FRAME_BYTES_MAX
 from aspenfs.vfs import acl
 from aspenfs.vfs.locks.table import END_MAX
@@ -587,6 +587,10 @@ def test_an_acl_is_its_owners_and_makes_no_program_privileged(world: World) -> N
         assert client.verdict("setxattr", file, acl.ACCESS, b"") == "InvalidArgument"
         client.call("setxattr", file, acl.ACCESS, runnable)
         assert client.call("getattr", file).attr.mode == stat.S_IFREG | 0o755
+    client = trusting(world, "root")
+    file = client.find(world.path("files"), str(mode))
+    assert client.act_as(7, 7).verdict("setxattr", file, b"trusted.a", b"") == "NotPermitted"
+    client.act_as(0, 0).call("setxattr", file, b"trusted.a", b"")
 
 
 def test_only_a_trusted_user_opens_a_program_that_it_cannot_read(world: World) -> None:

@@ -349,7 +349,7 @@ def test_each_right_is_listed_everywhere_and_ends(team):
         )
 
     team.attach("eve", "plans")
-    assert "can still read" in team.share("files/plans --without eve")["notes"][0]
+    assert "eve can still read and write it" in team.share("files/plans --without eve")["notes"][0]
     team.does("ann", "aspen share files/plans --without @dev")
     team.wait_until("eve", "ls plans", DENIED)
     records = [json.loads(line) for line in team.node.aspen("audit", "search", "ann", "--json").splitlines()]

@@ -6,8 +6,8 @@ from contextlib import closing
 import pytest
 
 from aspenfs.daemon import waiting_record
-from aspenfs.daemon.unsaved_folder import folder_of
-from aspenfs.features.client_mounts.service import link
+from aspenfs.daemon.mount.unsaved_folder import folder_of
+from aspenfs.features.client_mounts.service.client import link
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.evaluating import Caller
@@ -51,6 +51,8 @@ def test_the_status_and_a_refused_restart_name_the_waiting_files_and_so_does_the
     assert ", ".join(paths) in refusal
     assert f"`umount -f -l {host.mountpoint}`" in refusal
     assert not jobs.ended()
+    # The kill below may lose the last half second, so the jobs' second writes must have their copies first.
+    assert wait_for(lambda: sum(text.endswith("99\n") for text in kept_on(host).values()) == 2)
     subprocess.run(["umount", "-f", "-l", "-c", host.mountpoint], check=True)
     assert wait_for(lambda: jobs.ended() == paths)
     host.kill()
@@ -59,7 +61,7 @@ def test_the_status_and_a_refused_restart_name_the_waiting_files_and_so_does_the
     assert cause_of(host, "writes_lost").endswith(", ".join(paths))
     kept = kept_on(host)
     for path in paths[:2]:  # a kept file begins with the first line, unless that was committed in time
-        text = kept.pop(f"{path}.from-0", "0\n") + kept.pop(f"{path}.from-2", "")
+        text = kept.pop(f"{path}.whole", "0\n") + kept.pop(f"{path}.from-2", "")
         assert text == OUTPUT
     assert kept == {f"{path}.incomplete": "" for path in paths[2:]}
 

@@ -12,7 +12,7 @@ from itertools import count
 
 import pytest
 
-from aspenfs.host.paths import client_directory
+from aspenfs.host.state_directory.paths import client_directory
 from tests.support.mount.clients import make_export
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.laptops import LOCAL, Laptop

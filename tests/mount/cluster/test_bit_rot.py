@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from aspenfs.daemon import chunk_scrubber
+from aspenfs.daemon.storage import chunk_scrubber
 from tests.support.mount.clusters import Cluster
 from tests.support.waiting import DEADLINE_S, pause, wait_for
 

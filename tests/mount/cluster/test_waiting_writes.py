@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from aspenfs.daemon.unsaved_folder import folder_of
+from aspenfs.daemon.mount.unsaved_folder import folder_of
 from tests.support.mount.clients import open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.evaluating import Caller

@@ -8,9 +8,9 @@ from contextlib import closing
 
 import pytest
 
-from aspenfs.access.core.logins.methods import METHODS
-from aspenfs.access.service.config import PATHS
-from aspenfs.features.client_mounts.service import credentials_file
+from aspenfs.features.access.core.logins.methods import METHODS
+from aspenfs.features.access.service.config import PATHS
+from aspenfs.features.client_mounts.service.client import credentials_file
 from aspenfs.features.secrets.core.engines import ENGINES
 from tests.support.mount.mounting import BIN, Mount, read_pid
 from tests.support.mount.networks import free_port

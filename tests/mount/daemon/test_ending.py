@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs.daemon.state_lock import StateLock
-from aspenfs.host.paths import StateDirectory
+from aspenfs.host.state_directory.paths import StateDirectory
 from tests.mount.daemon.broken.sitecustomize import BUG
 from tests.mount.daemon.processes import Service
 from tests.support.mount.mounting import ROOT, Mount, alive, read_pid

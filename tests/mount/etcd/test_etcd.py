@@ -16,7 +16,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
-from aspenfs.daemon.mount_options import parse_mount
+from aspenfs.daemon.options.mount_options import parse_mount
 from tests.support.mount.etcd_process import server_pid
 from tests.support.mount.mounting import Mount, alive, find_keeper
 from tests.support.mount.networks import free_port

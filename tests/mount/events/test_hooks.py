@@ -18,12 +18,12 @@ import trio
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.cluster.peers import ca, tickets
-from aspenfs.events.core.envelope import StreamEvent
+from aspenfs.features.events.core.envelope import StreamEvent
 from aspenfs.features.hooks.core import declaration
 from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX
 from aspenfs.features.hooks.core.delivery import HookDelivery
 from aspenfs.features.hooks.service import forward
-from aspenfs.host import installed
+from aspenfs.host.installation import installed
 from tests.support.events.hooking import receiving
 from tests.support.forge.gits import make
 from tests.support.mount.commanding import expect

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.cli.remount import remount
-from aspenfs.host import echo
+from aspenfs.cli.mounts.remount import remount
+from aspenfs.host.processes import echo
 from tests.support.mount.calls import error
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster

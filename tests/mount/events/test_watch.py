@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from aspenfs import errors
 from aspenfs.cli.aspen import aspen
 from aspenfs.client.connection import ControlClient
-from aspenfs.events.core.envelope import StreamPosition
+from aspenfs.features.events.core.envelope import StreamPosition
 from aspenfs.fuse import mounts
 from tests.support.forge.gits import commit, git, make
 from tests.support.mount.clusters import Cluster

@@ -121,6 +121,15 @@ def test_a_policy_with_one_list_takes_effect_and_a_typo_fails(mount: Mount, savi
     assert (shown["readers"], shown["writers"], len(shown["rules"])) == (["root"], ["ann"], 1)
 
 
+def test_two_lists_take_effect_where_a_shell_would_ignore_their_refusal(mount: Mount) -> None:
+    name = f"partial{next(_numbers)}"
+    sh(mount, f"aspen forge create {name} --writer ann --writer bob; aspen forge set {name} --protect main")
+    sh(mount, f"""printf 'readers = ["ann"]\\nwriters = ["ann"]\\n' > forge/{name}/policy.toml""")
+    shown = json.loads(mount.aspen("forge", "show", name, "--json"))
+    assert (shown["readers"], shown["writers"], len(shown["rules"])) == (["ann"], ["ann"], 1)
+    assert "admins: is missing, so it stays" in sh(mount, f"cat forge/{name}/error")
+
+
 @pytest.mark.parametrize(
     "editing",
     [

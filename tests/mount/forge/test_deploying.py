@@ -23,12 +23,18 @@ pytestmark = [pytest.mark.needs("mounts"), pytest.mark.timeout(400)]
 
 
 @pytest.fixture(scope="module")
-def hosts():
+def shared_hosts():
     with Cluster(3, network=ProxyNetwork(3), deadline_s=390) as cluster:
         for node in cluster:
             node.options = f"allow_other,hooks={node.base}/hooks.toml"
         cluster.start()
         yield cluster
+
+
+@pytest.fixture
+def hosts(shared_hosts):
+    shared_hosts.extend()
+    return shared_hosts
 
 
 class Deployment:

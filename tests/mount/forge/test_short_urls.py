@@ -170,7 +170,7 @@ def test_go_gets_the_prefix_that_it_has_asked_for(server):
 
 
 def test_the_sites_own_segments_win(server):
-    for segment in sorted(OWN_SEGMENTS):
+    for segment in sorted(OWN_SEGMENTS - {"~files"}):  # which no repository can have
         server.call("forge.create", name=f"{segment}/hidden", readers=["anonymous"])
         assert ask(server, f"/forge/{segment}/hidden.git{FETCH}").status_code == 200
         for path in (f".git{FETCH}", "?go-get=1", "/issues"):

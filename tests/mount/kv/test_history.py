@@ -15,7 +15,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.features.kv.cli.kv import last_values
-from aspenfs.host.paths import choose_socket
+from aspenfs.host.state_directory.paths import choose_socket
 from aspenfs.limits import MIB
 from aspenfs.state_machine.types import prefix_end
 from tests.support.mount import users
@@ -391,7 +391,7 @@ def test_a_client_has_no_history_and_its_steps_count_once_at_any_member(pair):
 def test_a_node_alone_spares_values_from_a_large_archive(own_mount, tmp_path):
     own_mount.aspen("kv", "put", "conf", "good")
     bad = str(json.loads(own_mount.aspen("kv", "put", "--json", "conf", "bad"))["revision"])
-    for number in range(3):
+    for number in range(8):  # the replaced values exceed the history's 256 MiB
         for name in range(50):
             (tmp_path / str(name)).write_bytes(bytes([number]) * MIB)
         subprocess.run(f"tar c -C {tmp_path} . | tar x -C {own_mount.mountpoint}/kv", shell=True, check=True)

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.jobs import kept_on
 from tests.support.mount.mounting import BIN, alive
 from tests.support.waiting import DEADLINE_S
 
@@ -87,6 +88,55 @@ def test_a_holder_without_its_daemon_ends_even_detached_and_stubborn_processes(
     assert "lost the lock job" in holder.stderr.read()
     cluster.wait_leader(60)
     assert cluster[2].aspen("lock", "job", "--", "echo", "next") == b"next\n"
+
+
+def test_the_waiting_writes_of_a_job_whose_lock_has_expired_are_kept_and_those_of_others_land(
+    cluster: Cluster,
+) -> None:
+    node = next(one for one in cluster if one is not cluster.wait_leader())
+    lock = f"{BIN / 'aspen'} lock --ttl 6s"
+    # This value is stored at its last close, which follows the release.
+    node.sh(f"{lock} first -- echo first > kv/report")
+    assert node.sh("cat kv/report") == "first\n"
+    waits = "echo >&3; read line"
+    scripts = [
+        f"{lock} log -- sh -c 'echo OLD-1; {waits}; echo OLD-2' >> files/log 2>&1",
+        f"{lock} file -- timeout 300 sh -c 'exec > files/report; {waits}; echo OLD'",  # in another group
+        f"{lock} key -- sh -c 'exec >> kv/report; {waits}; echo OLD'",
+        f"exec >> files/script 2>&1; {lock} script -- sh -c '{waits}; sleep 300'; echo exit $?",
+        f"exec >> files/unrelated; {waits}; echo late",
+    ]
+    jobs = [
+        subprocess.Popen(
+            ["sh", "-c", f"exec 3>&1; {script}"],
+            cwd=node.mountpoint,
+            env={**os.environ, **node.environment},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            process_group=0,
+        )
+        for script in scripts
+    ]
+    node.left.extend(jobs)
+    assert [job.stdout.readline() for job in jobs] == [b"\n"] * len(jobs)
+    node.sh("sync files/log")
+    cluster.isolate(node)
+    for job in jobs:
+        os.write(job.stdin.fileno(), b"\n")
+    other = cluster.wait_leader(but=node)
+    cluster.wait_for(lambda: claims(other) == 0)
+    other.sh("echo NEW >> files/log; echo NEW-complete > files/report; echo NEW > kv/report")
+    cluster.mend()
+    for job in jobs:
+        job.communicate(timeout=DEADLINE_S)
+    assert other.sh("cat files/log files/report kv/report files/unrelated").split() == [
+        *("OLD-1", "NEW", "NEW-complete", "NEW", "late")
+    ]
+    assert [job.returncode for job in jobs] == [125, 125, 125, 0, 0]
+    logged = other.sh("cat files/script")
+    assert "lost the lock script" in logged
+    assert logged.endswith("exit 125\n")
+    cluster.wait_for(lambda: sum("OLD" in content for content in kept_on(node).values()) == 3)
 
 
 def test_observers_see_each_leader(cluster: Cluster, start: Start) -> None:

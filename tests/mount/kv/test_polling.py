@@ -21,22 +21,27 @@ IdleWaiter._spin = lambda self, now_s: []
 """
 
 
-def cpu_s_for_slow_reader(options):
-    with closing(Mount(options)) as node:
-        (node.base / "sitecustomize.py").write_text(LOOP_DOES_NOT_POLL)
-        node.environment["PYTHONPATH"] += f":{node.base}"
-        path = node.start().mountpoint / "kv/key"
-        path.write_bytes(b"value")
-        before_s = cpu_s(node.pid)
-        for _ in range(OPENS):
-            descriptor = os.open(path, os.O_RDONLY)
-            pause(PAUSE_S)
-            assert os.read(descriptor, 99) == b"value"
-            os.close(descriptor)
-        return cpu_s(node.pid) - before_s
+def start(node):
+    (node.base / "sitecustomize.py").write_text(LOOP_DOES_NOT_POLL)
+    node.environment["PYTHONPATH"] += f":{node.base}"
+    (node.start().mountpoint / "kv/key").write_bytes(b"value")
+
+
+def read_slowly(node):
+    descriptor = os.open(node.mountpoint / "kv/key", os.O_RDONLY)
+    pause(PAUSE_S)
+    assert os.read(descriptor, 99) == b"value"
+    os.close(descriptor)
 
 
 def test_the_tap_stops_polling_for_a_reader_that_pauses():
     """Polling at each of these pauses would take 0.6 to 4.6 ms."""
-    extra_s = cpu_s_for_slow_reader("spin_us=2500") - cpu_s_for_slow_reader("spin_us=0")
+    with closing(Mount("spin_us=2500")) as polling, closing(Mount("spin_us=0")) as sleeping:
+        start(polling)
+        start(sleeping)
+        before_s = cpu_s(polling.pid) - cpu_s(sleeping.pid)
+        for _ in range(OPENS):  # they take turns, since other load changes the CPU time of each call
+            read_slowly(polling)
+            read_slowly(sleeping)
+        extra_s = cpu_s(polling.pid) - cpu_s(sleeping.pid) - before_s
     assert extra_s < OPENS * 0.001

@@ -10,7 +10,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
-from aspenfs.host.paths import choose_socket
+from aspenfs.host.state_directory.paths import choose_socket
 from aspenfs.limits import MIB
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.sessions import sessions, type_in

@@ -6,9 +6,9 @@ import os
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.fields import time_ns
 from aspenfs.client.connection import ControlClient
-from aspenfs.host.paths import choose_socket
+from aspenfs.features.access.core.fields import time_ns
+from aspenfs.host.state_directory.paths import choose_socket
 from aspenfs.stored.undo_commands import undo_branch, undo_key, undo_secret_removal, undo_secret_write
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.users import acting_as

@@ -948,7 +948,7 @@ def test_the_draft_of_a_secret_outlasts_a_restart_and_its_loss_in_a_crash_is_rep
 
 
 @long_only
-def test_a_clients_drafts_outlast_its_member_and_without_a_majority_echo_fails():
+def test_a_clients_drafts_outlast_its_member_and_echo_waits_for_a_majority():
     with exporting_cluster(3) as cluster, closing(ClientHost(4, cluster.network)) as client:
         client.attach(add_client(cluster[1], "all", "roaming", cluster[3], cluster[1]))
         old, new = client.mountpoint / "kv/old", client.mountpoint / "kv/new"
@@ -967,7 +967,11 @@ def test_a_clients_drafts_outlast_its_member_and_without_a_majority_echo_fails()
             cluster[1].wait_leaderless()
             for shell in shells:
                 shell.stdin.close()
-            assert [shell.wait() for shell in shells] == [1] * 3
+            pause(1)
+            assert [shell.poll() for shell in shells] == [None] * 3
+            cluster[2].start()
+            assert [shell.wait() for shell in shells] == [0] * 3
+        assert [path.read_bytes() for path in paths] == [b"x\n"] * 3
 
 
 @pytest.mark.parametrize("confinement", ["setpriv --bounding-set=-sys_ptrace", "unshare --pid"])

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 import pytest
 
-from aspenfs.host.paths import runtime_path
+from aspenfs.host.state_directory.paths import runtime_path
 from tests.support.forge.gits import PLAIN
 from tests.support.mount.mounting import BIN, ROOT, alive, kill_with_keeper
 from tests.support.mount.networks import PORT, HostNetwork, Network, usable_network

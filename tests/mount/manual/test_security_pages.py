@@ -6,7 +6,7 @@ from pathlib import Path
 from urllib.parse import parse_qs, urlencode, urlsplit
 from urllib.request import urlopen
 
-from aspenfs.access.core.identity.built_in import EVERYBODY_POLICY
+from aspenfs.features.access.core.identity.built_in import EVERYBODY_POLICY
 from tests.support.forge.accounts import PEOPLE
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import ROOT
@@ -66,6 +66,7 @@ def test_the_page_on_logins_admits_people_jobs_and_pods():
             )
             login = f"aspen login http://{address}"
             invitation, first, *others = sessions("docs/logins.md")
+            others += sessions("docs/revoking-access.md")
             logged_in = re.search(r"(?s)```text\n(logged in .*?)```", read_page("docs/logins.md"))[1]
             steps = [(before, "…\n"), *first, (f"{login} --user ann <<< pear\n", f"{logged_in}…\n")]
             # The page offers two ways to begin, and here the other one has written the policy `people`.

@@ -11,7 +11,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.chunks.bucket.port import Bucket
-from aspenfs.cli.chunks import follow_move
+from aspenfs.cli.cluster.chunks import follow_move
 from aspenfs.client.connection import ControlClient
 from aspenfs.console.output import Failure
 from aspenfs.console.progress import ProgressReporter

@@ -75,7 +75,7 @@ def _page_name(address):
     for pattern, name in _PAGES.items():
         if re.fullmatch(pattern, parts.path):
             return name
-    return " ".join([parts.path.split("/")[1], *parse_qs(parts.query).get("tab", [])])
+    return " ".join([parts.path.split("/")[1].removeprefix("~"), *parse_qs(parts.query).get("tab", [])])
 
 
 def _action(button, label, fields):

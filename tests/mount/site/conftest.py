@@ -3,7 +3,7 @@
 import pytest
 
 from tests.mount.site.single_sign_on import providing
-from tests.mount.site.team import Team
+from tests.mount.site.team import Team, customized
 from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port
 
@@ -16,7 +16,9 @@ def shared_team(request):
         options += f",listen=127.0.0.1:{free_port()}"
     mount = Mount(options, deadline_s=230)
     try:
-        yield Team(mount.start(), f"http://{address}")
+        with customized(mount, getattr(request.module, "SITECUSTOMIZE", None)):
+            mount.start()
+        yield Team(mount, f"http://{address}")
     finally:
         mount.close()
 

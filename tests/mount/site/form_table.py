@@ -2,17 +2,21 @@
 
 A row names its buttons (`Button.key`), and says what they do after their subject has changed. Its function
 sets up a subject, and returns how to open the form and how somebody else changes that subject.
+`namesakes.py` says for each page how its subject is replaced by a namesake.
 """
 
 import itertools
+import os
 from collections.abc import Callable
 from enum import Enum
 from functools import cached_property, partial
 from typing import NamedTuple
 
+from aspenfs.features.client_mounts.service.shares import SHARE_ID
 from tests.mount.site.buttons import button_on
 from tests.mount.site.team import PASSWORD, Person
 from tests.support.forge.gits import commit, git, make, new_key
+from tests.support.mount.file_history import take_moment
 from tests.support.mount.visitors import Visitor
 from tests.support.secrets import totp
 
@@ -22,9 +26,10 @@ class Outcome(Enum):
     IS_REFUSED = "it does nothing, since the change has made its input invalid"
     GOES_AHEAD = "it takes effect, since it overwrites nothing, or revokes"
     ONLY_SHOWS = "it shows something, and never changes anything"
+    READS = "it reads in place of writing, and conflicts rather than give what its page has not shown"
 
 
-CONFLICTS, IS_REFUSED, GOES_AHEAD, ONLY_SHOWS = Outcome
+CONFLICTS, IS_REFUSED, GOES_AHEAD, ONLY_SHOWS, READS = Outcome
 
 
 class Case(NamedTuple):
@@ -32,7 +37,7 @@ class Case(NamedTuple):
 
     `typed` may be a function of the form's page. `having` chooses among several such buttons. The effect
     shows on the page that `look` returns, by default that of `address`. There, one more element has the path
-    `counted`.
+    `counted`. `person` and `group` name whom the form is about, unless its visitor or its address tells that.
     """
 
     visitor: Visitor
@@ -43,6 +48,8 @@ class Case(NamedTuple):
     having: str = ""
     look: Callable | None = None
     counted: str = ""
+    person: str = ""
+    group: str = ""
 
 
 class Row(NamedTuple):
@@ -73,10 +80,16 @@ class Scene:
         self.provider = provider
         self.admin = team.admin
         self.bob = team.person({"*": "create read update delete list sudo"}, "bob")
+        self.names_by_page = {}  # of each person whose address `page_of` has returned
         self._numbers = itertools.count()
 
     def name(self):
         return f"name{next(self._numbers)}"
+
+    def forget_shared(self):
+        """Lets later tests make the shared subjects anew, after namesakes have replaced them."""
+        for name in ("member", "app", "patch"):
+            vars(self).pop(name, None)
 
     def by_bob(self, address, **fields):
         page = self.bob.post(address, fields)
@@ -86,7 +99,9 @@ class Scene:
     # --- people ---
 
     def page_of(self, name):
-        return f"/people/{self.team.read(f'identity/entity/name/{name}')['id']}"
+        address = f"/people/{self.team.read(f'identity/entity/name/{name}')['id']}"
+        self.names_by_page[address] = name
+        return address
 
     def invited(self):
         """Returns the name and the link of a new person."""
@@ -154,7 +169,7 @@ class Scene:
     def app(self):
         """The address of a repository with the branches main and next, whose work tree is `work`."""
         address = self.repository()
-        self.work = make(self.team.mount.base / "work")
+        self.work = make(self.team.mount.base / self.name())
         git(self.work, "remote", "add", "origin", f"{self.team.mount.mountpoint}{address[:-2]}.git")
         git(self.work, "push", "origin", "main", "main:next", "main:later")
         return address
@@ -197,7 +212,8 @@ class Scene:
 def _by_password(scene, action):
     name = scene.new_member().name
     change = partial(scene.team.write, f"auth/userpass/users/{name}", password="another password")
-    return Case(Visitor(scene.team.url), "/account", change, {"username": name, "password": PASSWORD})
+    typed = {"username": name, "password": PASSWORD}
+    return Case(Visitor(scene.team.url), "/account", change, typed, person=name)
 
 
 @row(IS_REFUSED, "sign-in", "Sign in")
@@ -205,14 +221,15 @@ def _by_code(scene, action):
     person = scene.new_member()
     typed = {"one_time_password": scene.new_factor(person)[0]}
     password = ("sign-in: Sign in", {"username": person.name, "password": PASSWORD})
-    return Case(Visitor(scene.team.url), "/account", partial(scene.new_factor, person), typed, (password,))
+    change = partial(scene.new_factor, person)
+    return Case(Visitor(scene.team.url), "/account", change, typed, (password,), person=person.name)
 
 
 @row(IS_REFUSED, "sign-in", "Sign in with a token")
 def _by_token(scene, action):
     token = scene.log_in_again(scene.member)["client_token"]
     change = partial(scene.team.write, "auth/token/revoke", token=token)
-    return Case(Visitor(scene.team.url), "/account", change, {"token": token})
+    return Case(Visitor(scene.team.url), "/account", change, {"token": token}, person=scene.member.name)
 
 
 @row(ONLY_SHOWS, "sign-in", "Sign in with oidc")
@@ -231,7 +248,7 @@ def _sign_out(scene, action):
 def _open_link(scene, action):
     name, link = scene.invited()
     change = partial(scene.group, name)
-    return Case(Visitor(scene.team.url), "/invitation", change, {"password_link": link})
+    return Case(Visitor(scene.team.url), "/invitation", change, {"password_link": link}, person=name)
 
 
 @row(IS_REFUSED, "invitation", "save", "without-factor")
@@ -243,9 +260,8 @@ def _accept_link(scene, action):
     name, link = scene.invited()
     before = (("invitation: Continue", {"password_link": link}),)
     look = partial(scene.admin.get, scene.page_of(name))
-    return Case(
-        Visitor(scene.team.url), "/invitation", partial(scene.new_link, name), typed, before, look=look
-    )
+    change = partial(scene.new_link, name)
+    return Case(Visitor(scene.team.url), "/invitation", change, typed, before, look=look, person=name)
 
 
 # --- one's own account ---
@@ -345,8 +361,8 @@ def _join(scene, action):
 @row(GOES_AHEAD, "person", "leave", "suspend")
 def _leave_or_disable(scene, action):
     name = scene.entity()
-    scene.group(name)
-    return Case(scene.admin, scene.page_of(name), partial(scene.group, name))
+    group = scene.group(name)
+    return Case(scene.admin, scene.page_of(name), partial(scene.group, name), person=name, group=group)
 
 
 @row(CONFLICTS, "person", "enable", "remove")
@@ -448,15 +464,32 @@ def _add_member(scene, action):
 
 @row(GOES_AHEAD, "groups", "remove")
 def _remove_member(scene, action):
-    group = scene.group(scene.entity())
+    member = scene.entity()
+    group = scene.group(member)
     share = partial(scene.by_bob, f"/secrets/secret/{scene.name()}?tab=access", name=f"@{group}")
-    return Case(scene.admin, f"/groups?name={group}", share)
+    return Case(scene.admin, f"/groups?name={group}", share, person=member)
+
+
+@row(GOES_AHEAD, "groups", "rename")
+def _rename_group(scene, action):
+    group = scene.group()
+    name = scene.name()
+    look = partial(scene.admin.get, f"/groups?q={name}")
+    return Case(scene.admin, f"/groups?name={group}", scene.group, {"new_name": name}, look=look)
+
+
+@row(CONFLICTS, "groups", "delete")
+def _delete_group(scene, action):
+    group = scene.group()
+    join = partial(scene.team.sh, f"aspen identity group {group} --add {scene.entity()}")
+    look = partial(scene.admin.get, f"/groups?q={group}")
+    return Case(scene.admin, f"/groups?name={group}", join, look=look)
 
 
 # --- secrets and keys ---
 
 
-@row(ONLY_SHOWS, "secrets", "reveal", "edit", "download")
+@row(READS, "secrets", "reveal", "edit", "download")
 def _read_secret(scene, action):
     return Case(scene.admin, *scene.secret())
 
@@ -702,3 +735,55 @@ def _revert(scene, action):
     scene.bob.submit(scene.bob.get(address), "merge")
     look = partial(scene.admin.get, f"{scene.app}/patches")
     return Case(scene.admin, address, scene.comment(address), look=look, counted=_SUBJECTS)
+
+
+# --- shared files ---
+
+
+def _new_share(scene):
+    """Returns the address of a new share that Bob may write, and its folder in the mount."""
+    name = scene.name()
+    take_moment(scene.team)  # this turns the history on
+    scene.team.call("share.add", path=f"files/{name}", who=["bob"], write=True)
+    return f"/~files/{name}", scene.team.mount.mountpoint / "files" / name
+
+
+def _save(scene, file, text):
+    """Writes a file as the share's people would, and records it, for which a form would have to wait."""
+    file.write_text(text)
+    os.chown(file, SHARE_ID, SHARE_ID)
+    take_moment(scene.team)
+
+
+@row(IS_REFUSED, "files", "create")
+def _create_share(scene, action):
+    name = scene.name()
+    change = partial(scene.team.call, "share.add", path=f"files/{name}", who=["bob"])
+    return Case(scene.admin, "/~files", change, {"share_name": name, "who": "admin"}, counted="li")
+
+
+@row(GOES_AHEAD, "files people", "add", "remove", "read-only")
+def _change_people_of_share(scene, action):
+    address, _ = _new_share(scene)
+    change = partial(scene.team.call, "share.add", path=address.removeprefix("/~"), who=[scene.entity()])
+    typed = {"who": "admin"} if action == "add" else {}
+    return Case(scene.admin, f"{address}?tab=people", change, typed, having="" if typed else "bob")
+
+
+@row(GOES_AHEAD, "files", "make-folder")
+def _make_folder(scene, action):
+    address, folder = _new_share(scene)
+    change = partial(_save, scene, folder / "notes", "By Bob")
+    return Case(scene.admin, address, change, {"folder_name": "Typed"}, counted="ul[@id='entries']/li")
+
+
+@row(CONFLICTS, "files", "rename", "delete")
+@row(CONFLICTS, "files versions", "restore")
+def _change_file(scene, action):
+    share, folder = _new_share(scene)
+    for text in "First", "Second":
+        _save(scene, folder / "notes", text)
+    address = f"{share}/notes?tab=versions" if action == "restore" else f"{share}/notes"
+    typed = {"new_name": "Typed"} if action == "rename" else {}
+    look = partial(scene.admin.request, "GET", f"{share}/notes")
+    return Case(scene.admin, address, partial(_save, scene, folder / "notes", "By Bob"), typed, look=look)

@@ -4,6 +4,7 @@ import itertools
 import json
 import os
 import subprocess
+from unittest.mock import patch
 
 from aspenfs.client.connection import ControlClient
 from tests.support.mount.mounting import BIN
@@ -11,6 +12,12 @@ from tests.support.mount.visitors import Visitor
 
 MARKUP = "\"'><i id=leak onclick=x>&amp;"
 PASSWORD = "a long password"
+
+
+def customized(mount, folder):
+    """Gives a daemon that starts in this block a folder's `sitecustomize`. Other commands stay forked."""
+    path = mount.environment["PYTHONPATH"]
+    return patch.dict(mount.environment, PYTHONPATH=f"{path}:{folder}" if folder else path)
 
 
 class Person(Visitor):

@@ -2,7 +2,7 @@
 
 import json
 
-from aspenfs.access.core.identity.built_in import ADMINISTRATORS_POLICY, FORMER_EVERYBODY_POLICY
+from aspenfs.features.access.core.identity.built_in import ADMINISTRATORS_POLICY, FORMER_EVERYBODY_POLICY
 from tests.mount.site.team import Person
 
 SMALL_LOG = True

@@ -7,13 +7,15 @@ from fnmatch import fnmatchcase
 import pytest
 
 from tests.mount.site.buttons import button_on, buttons_in_templates, buttons_on
-from tests.mount.site.form_table import CONFLICTS, IS_REFUSED, ONLY_SHOWS, ROWS, Scene
+from tests.mount.site.form_table import CONFLICTS, IS_REFUSED, ONLY_SHOWS, READS, ROWS, Scene
+from tests.mount.site.namesakes import NAMESAKES
 from tests.mount.site.team import PASSWORD, Person
 from tests.support.forge.gits import new_key
 from tests.support.mount.visitors import Visitor
 from tests.support.secrets import totp
 
 SMALL_LOG = True
+HAS_EXPORTS = True
 # Jinja fills in both the value and the label of a button here, so only a page shows which buttons there are.
 GENERIC_BUTTONS = "account code conversation diff item_parts person revocation thread_parts"
 
@@ -35,19 +37,44 @@ class Trial:
         self._row = row
         self._scene = scene
         self._seen = seen
-        self._case = row.set_up(scene)
+        self._case = None
+        self._other_tab = None
 
     def run(self):
+        self._case = self._row.set_up(self._scene)
         outcome = self._row.outcome
         page = self._open()
+        # `run_on_namesake` sends this later, as from a second tab that has stayed open.
+        self._other_tab = self._case, self._button(page), self._typed(page) | {"page_id": "other tab"}
         self._case.change()
-        if outcome in (CONFLICTS, IS_REFUSED):
+        if outcome in (CONFLICTS, READS, IS_REFUSED):
             refused = self._send_stale(page)
             if outcome is IS_REFUSED:
                 self._case = self._row.set_up(self._scene)
-            offers_form_again = outcome is CONFLICTS and self._button(refused)
+            offers_form_again = outcome is not IS_REFUSED and self._button(refused)
             page = refused if offers_form_again else self._open()
         self._send_repeatedly(page)
+
+    def run_on_namesake(self):
+        """Sends the form after its subject was replaced. Rows share subjects, so it follows every `run`."""
+        key = self._row.key
+        replace = NAMESAKES.get(key) or NAMESAKES.get(key.partition(": ")[0])
+        assert replace, "its page has no entry in namesakes.py"
+        if isinstance(replace, str) or self._other_tab is None:  # `run` has failed, and reported that
+            return
+        case, button, typed = self._other_tab
+        address = replace(self._scene, case)
+        before = state_of(self._scene.admin.get(address))
+        answer = button.press(case.visitor, typed)
+        assert state_of(self._scene.admin.get(address)) == before, "it has changed a namesake"
+        if self._row.outcome is ONLY_SHOWS:
+            return
+        # A repository's namesake lacks the item, so a form that went by the name would get 404 there.
+        statuses = (409,) if button.address.count("/-/") else (400, 401, 403, 404, 409)
+        assert answer.status in statuses, f"a namesake gives status {answer.status}: {answer.text()}"
+        for name, text in typed.items():
+            if name == "title" or name.startswith("body"):
+                assert text in answer.response.text, f"{name} is lost to a namesake"
 
     def _open(self):
         visitor = self._case.visitor
@@ -71,15 +98,13 @@ class Trial:
         """Returns the page that shows the effect, without what differs each time, and the count on it."""
         case = self._case
         page = case.look() if case.look else case.visitor.request("GET", case.address)
-        main = page.response.text.partition("<main")[2]
-        state = re.sub(r'<time.*?</time>|name="page_id" value="\w+"', "", main)
-        return state, len(page.all(case.counted)) if case.counted else None
+        return state_of(page), len(page.all(case.counted)) if case.counted else None
 
     def _send_stale(self, page):
         before = self._look()
         typed = self._typed(page)
         refused = self._noted(self._button(page).press(self._case.visitor, typed))
-        statuses = (409,) if self._row.outcome is CONFLICTS else (400, 401, 403, 409)
+        statuses = (400, 401, 403, 409) if self._row.outcome is IS_REFUSED else (409,)
         assert refused.status in statuses, f"a stale form has status {refused.status}: {refused.text()}"
         assert refused.text("*[@role='alert']")
         assert self._look() == before, "a stale form has changed something"
@@ -92,10 +117,16 @@ class Trial:
         return refused
 
     def _send_repeatedly(self, page):
-        """Sends the form twice at once, as by a double click, and then again, as by a reload."""
+        """Sends the form twice at once, as by a double click, and then again, as by a reload.
+
+        Before that, it sends the fields by GET, as a link would. That only reads, so the form still has its
+        whole effect afterwards.
+        """
         button = self._button(page)
         typed = self._typed(page)
         state_before, count_before = self._look()
+        self._case.visitor.request("GET", button.address, params=button.fields | typed)
+        assert self._look() == (state_before, count_before), "a GET has changed something"
         with ThreadPoolExecutor(2) as pool:
             answers = list(pool.map(button.press, [self._case.visitor] * 2, [typed] * 2))
         state, count = self._look()
@@ -104,6 +135,10 @@ class Trial:
             assert answer.status == 200, f"status {answer.status}: {answer.text()}"
         assert self._look() == (state, count), "a reload has changed something"
         if self._row.outcome is ONLY_SHOWS:
+            # Its subject has changed since it was opened. Only a page can say which state it shows instead.
+            kinds = {answer.response.headers["content-type"].partition(";")[0] for answer in answers}
+            assert kinds == {"text/html"}, "it hands out a value, so its outcome must be READS"
+        if self._row.outcome in (ONLY_SHOWS, READS):
             assert state == state_before, "it has changed something"
             assert not any("Already done" in answer.texts("h1") for answer in answers)
             return
@@ -114,6 +149,12 @@ class Trial:
         assert len(outcomes) == 1, "the answers differ"
 
 
+def state_of(page):
+    """Returns a page's own part, without what differs each time."""
+    below_menu = page.response.text.partition("</header>")[2]
+    return re.sub(r'<time.*?</time>|name="page_id" value="\w+"', "", below_menu)
+
+
 def outcome_of(responses):
     """Returns where the answer to a POST leads or what it shows, and the session that it begins."""
     response = next(one for one in responses if one.status_code != 307)
@@ -121,15 +162,18 @@ def outcome_of(responses):
 
 
 @pytest.mark.timeout(600)  # it takes minutes on a busy machine, and a sign-in stays recent for only 900 s
-def test_each_form_is_sent_twice_and_after_its_subject_has_changed(team, scene):
+def test_each_form_is_sent_twice_and_after_its_subject_has_changed_or_was_replaced(team, scene):
     seen = []
     faults = []
-    for row in ROWS:
-        team.mount.extend()
-        try:
-            Trial(row, scene, seen).run()
-        except AssertionError as error:
-            faults.append(f"{row.key} ({row.outcome.value}): {str(error)[:400]}")
+    trials = [Trial(row, scene, seen) for row in ROWS]
+    for step in (Trial.run, Trial.run_on_namesake):
+        for row, trial in zip(ROWS, trials, strict=True):
+            team.mount.extend()
+            try:
+                step(trial)
+            except AssertionError as error:
+                faults.append(f"{row.key} ({row.outcome.value}): {str(error)[:400]}")
+    scene.forget_shared()
     unlisted = {button.key for button in seen} - {row.key for row in ROWS}
     faults += [f"{key}: this button has no row in form_table.py" for key in sorted(unlisted)]
     for template, value, label in buttons_in_templates():

@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 import pytest
 
-from aspenfs.access.service.audit.paths import RECORDS_PATH
+from aspenfs.features.access.service.audit.paths import RECORDS_PATH
 from tests.mount.site.team import PASSWORD
 from tests.support.mount.visitors import Visitor
 from tests.support.secrets import totp
@@ -15,6 +15,15 @@ from tests.support.secrets import totp
 SMALL_LOG = True
 HAS_EXPORTS = True
 UNTIL = "2099-01-31T00:00:00Z"
+FIRST_INVITATION = (
+    "enabled the login method userpass, and wrote the policy people (forge-account/*: update; "
+    'forge/*: read,update,sudo; "forge/{{identity.entity.name}}/*": create,read,update,delete,sudo), '
+    "and edited the group @people (policies=people), and invited first"
+)
+FIRST_ADMINISTRATOR = (
+    "wrote the policy aspen-admins (*: create,read,update,patch,delete,list,sudo), "
+    "and edited the group @aspen-admins (policies=aspen-admins), and added first to @aspen-admins"
+)
 
 
 def rows(team, name="", **query):
@@ -42,17 +51,19 @@ def printed(team, name):
 
 
 def test_each_command_is_one_row_in_words(team, tmp_path):
-    team.sh(f"ssh-keygen -q -t ed25519 -N '' -f {tmp_path}/key")
+    team.sh(f"ssh-keygen -q -t ed25519 -N '' -C laptop -f {tmp_path}/key")
+    fingerprint = team.sh(f"ssh-keygen -l -f {tmp_path}/key").split()[1]
     acts = {
-        "account invite first": "invited first, and set up @people, and enabled logins by password",
+        "account invite first": FIRST_INVITATION,
         "forge create shop": "created the repository shop",
         f"account invite kim --group ops --until {UNTIL}": f"invited kim to @ops until {UNTIL}",
-        "account invite gus --guest --write shop": "invited gus as a guest "
-        "(forge-account/*: update; forge/shop: read,update; name=shop writers=[root, gus])",
-        "account admin first": "added first to @aspen-admins, and set up that group",
+        "account invite gus --guest --write shop": "changed the settings of the repository shop "
+        "(writers=[root, gus]), and invited gus as a guest (write=[shop])",
+        "account admin first": FIRST_ADMINISTRATOR,
         "account invite kim --reset --sign-out": "revoked the password of kim, with a link for a new one, "
         "and signed out kim",
-        f"account key add {tmp_path}/key.pub --of kim": "added an SSH key for kim",
+        f"account key add {tmp_path}/key.pub --of kim": f"added the SSH key {fingerprint} for kim "
+        "(title=laptop)",
         "account second-factor reset kim": "reset the second factor of kim",
         "account unlock kim": "unlocked kim",
         "account invite typo": "invited typo",
@@ -63,10 +74,11 @@ def test_each_command_is_one_row_in_words(team, tmp_path):
         "identity group ops --add first": "added first to @ops",
         "secrets allow @ops secret/a/": "shared secret/a/ with @ops",
         "secrets allow kim secret/b": "shared secret/b with kim",
-        "forge set shop --reader @ops": "changed the settings of the repository shop (readers=[@ops])",
-        "forge token bot": "created a token for repositories in the name of bot (ttl=768h)",
-        "export create e files": "created the export e (paths=[[files, true]] client=e ttl_s=2764800)",
-        "client add e pc --owner kim": "added the client pc to the export e (ttl_s=2764800 owner=kim)",
+        "forge set shop --reader @ops": "changed the settings of the repository shop "
+        "(readers=[@ops] dropped=(readers=[*]))",
+        "forge token bot": "created a token for repositories in the name of bot, valid for 32 days",
+        "export create e files": "created the export e, valid for 32 days (paths=[[files, true]] client=e)",
+        "client add e pc --owner kim": "added the client pc to the export e, valid for 32 days (owner=kim)",
         "client revoke pc": "revoked the client pc",
         "snapshot create s": "took the snapshot s",
         "snapshot delete s": "deleted the snapshot s",
@@ -84,10 +96,66 @@ def test_each_command_is_one_row_in_words(team, tmp_path):
     assert rows(team, "typo") == ["root: invited typo", "root: removed typo, who had never signed in"]
 
 
+def test_a_program_joins_its_own_requests_by_a_header_and_hides_none(team):
+    def send(person, path):
+        headers = {"x-vault-token": person.token, "X-Aspen-Act": "one"}
+        return person.request("POST", f"/v1/{path}", json={}, headers=headers).response
+
+    ann, bob = (team.person({"identity/group/name/*": "create update"}) for _ in range(2))
+
+    def requests():
+        assert send(ann, "identity/group/name/one").ok
+        assert not send(ann, "sys/seal").ok
+        assert send(ann, "identity/group/name/two").ok
+        assert send(bob, "identity/group/name/three").ok
+
+    joined, other = (row.partition(": ")[2] for row in rows_after(team, requests))
+    assert joined.startswith(
+        "edited the group @one, and tried to seal the secrets, and edited the group @two"
+    )
+    assert other == "edited the group @three"
+
+
 def test_a_role_that_a_policy_gives_is_found_under_the_name_of_its_holder(team):
     team.call("forge.create", name="vault")
     (team.mount.mountpoint / "forge/vault/policy.toml").write_text('admins = ["root", "games"]  # new\n')
     assert printed(team, "games") == ["wrote the policy of the repository vault (admins=[root, games])"]
+
+
+def test_a_list_that_is_replaced_is_found_under_the_names_that_it_drops(team):
+    team.sh("aspen forge create till --writer news; aspen topic create sales --publisher news")
+    policy = team.mount.mountpoint / "forge/till/policy.toml"
+    team.sh("aspen forge set till --writer root")
+    policy.write_text('admins = ["root", "news"]\n')
+    policy.write_text('admins = ["root"]\n')
+    team.sh("aspen topic set sales --publisher root")
+    *_, by_command, _, by_file, of_topic = printed(team, "news")
+    assert by_command.endswith("repository till (writers=[root] dropped=(writers=[news]))")
+    assert by_file.endswith("repository till (admins=[root] dropped=(admins=[news]))")
+    assert of_topic.endswith("topic sales (publishers=[uid:0] dropped=(publishers=[uid:9]))")
+
+
+def test_a_group_whose_members_are_replaced_is_found_under_one_that_it_drops(team):
+    names = ["dee", *(f"clerk{number}" for number in range(30))]  # too many for a short record
+    ids = [team.write("identity/entity", name=name)["data"]["id"] for name in names]
+    team.write("identity/group/name/clerks", member_entity_ids=ids)
+    team.write("identity/group/name/clerks", member_entity_ids=ids[1:])
+    *_, added, dropped = printed(team, "dee")
+    assert added.startswith("edited the group @clerks (member_entity_ids=[dee, clerk0, ")
+    assert dropped.startswith("removed dee from @clerks")
+
+
+def test_a_groups_rename_has_both_names_and_its_deletion_is_found_under_its_members(team):
+    member = team.write("identity/entity", name="flo")["data"]["id"]
+    group = team.write("identity/group", name="eng", member_entity_ids=[member])["data"]["id"]
+    team.write(f"identity/group/id/{group}", name="engr")
+    team.write("identity/group", id=group, name="makers")
+    assert printed(team, "@makers")[-2:] == [
+        "renamed the group @eng to @engr",
+        "renamed the group @engr to @makers",
+    ]
+    team.admin.submit(team.admin.get("/groups?name=makers"), "delete")
+    assert printed(team, "flo")[-1] == "deleted the group makers, and removed flo from it"
 
 
 def test_what_the_pages_did_to_a_person_is_found_under_their_name(team):
@@ -152,7 +220,7 @@ def test_a_sign_in_with_a_second_factor_is_one_row_and_a_wrong_password_is_red(t
         visitor.submit(page, "Sign in", one_time_password=code)
 
     refused, signed_in = rows_after(team, sign_in)
-    assert refused.startswith(f"{person}: tried to sign in by userpass InvalidArgument")
-    assert signed_in == f"{person}: signed in with a second factor"
+    assert re.fullmatch(rf"{person}: tried to sign in by userpass \(.*password.*\) refused", refused)
+    assert signed_in.startswith(f"{person}: signed in with a second factor (a recovery code was used")
     page = team.admin.get("/audit", params={"q": person})
-    assert page.texts("span[@class='badge bad']") == ["InvalidArgument"]
+    assert page.texts("span[@class='badge bad']") == ["refused"]

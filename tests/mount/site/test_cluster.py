@@ -6,6 +6,7 @@ from pathlib import Path
 
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.networks import free_port
+from tests.support.waiting import wait_for
 from tests.support.web.browser import chromium
 from tests.support.web.self_signed import make
 
@@ -38,6 +39,7 @@ def test_a_session_holds_on_every_node_and_shows_the_health_without_a_majority(t
         assert re.findall(r'class="button" href="(.*?)">(.*?)<', sealed) == [("/forge", "Try again")]
         curl(one, "/sign-in", "-d", f"token={made['root_token']}")
         assert sorted(re.findall(r">(sealed|unsealed)<", curl(one, "/cluster"))) == ["sealed", "unsealed"]
+        assert wait_for(lambda: " reports: the secrets are sealed" in curl(one, "/cluster"))
         curl(one, "/sign-in", "-d", f"token={token}")
         two.aspen("secrets", "unseal", stdin=made["keys"][0].encode())
         one.aspen("forge", "create", "demo")

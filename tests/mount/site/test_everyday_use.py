@@ -58,12 +58,12 @@ def test_copy_fetches_the_exact_value_at_the_click_and_is_checked_and_audited(te
     assert browser.evaluate("navigator.clipboard.readText()") == "earlier"
 
 
-def test_only_the_page_of_fields_has_a_script_and_without_it_offers_no_copy(team):
+def test_only_the_page_of_fields_may_fetch_and_without_its_script_offers_no_copy(team):
     team.write("secret/data/scripted", data={"value": "v"})
     for tab in ("", "edit", "access", "versions"):
         page = team.admin.get(f"/secrets/secret/scripted?tab={tab}")
         policy = page.response.headers["content-security-policy"]
-        assert (policy.count("sha256-"), "connect-src" in policy) == ((0, False) if tab else (1, True))
+        assert (policy.count("sha256-"), "connect-src" in policy) == (tab in ("", "edit"), not tab)
         assert len(page.all("button[@hidden]")) == (0 if tab else 1)
 
 
@@ -188,9 +188,10 @@ def test_the_audit_has_one_row_in_words_for_an_act_and_keeps_each_raw_record(tea
         "ok",
         "begun",
     ]
+    [added] = [words for words in rows if words.endswith("and wrote the user wanda")]
     assert {"identity/entity/edit", "auth/userpass/users/wanda"} < {
-        record["path"] for record in records("added the account wanda")
+        record["path"] for record in records(added)
     }
     assert records("wrote secret/worded")[0]["path"] == "secret/data/worded"
-    assert {"signed in by userpass", "tried to read secret/worded AccessDenied"} < rows.keys()
+    assert {"signed in by userpass", "tried to read secret/worded not allowed"} < rows.keys()
     assert not [words for words in rows if "begun" in words or words == "wrote the user wanda"]

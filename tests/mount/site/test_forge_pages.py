@@ -518,10 +518,10 @@ def test_a_rebase_over_http_keeps_the_approval_and_a_mention_waits(site: Site) -
 def test_review_and_merge_are_bound_to_the_head_that_was_shown(site: Site) -> None:
     (address, work), ann = site.patch(), site.ann
     conversation, changes = ann.get(address), ann.get(f"{address}/changes")
-    head = propose(work, "later")
+    propose(work, "later")
     refused = ann.submit(changes, "approve", 409, body="Fine")
     assert (refused.text("textarea"), refused.texts("summary/strong")) == ("Fine", ["first", "later"])
-    assert head[:12] in alert(ann.submit(conversation, "merge", 409))
+    assert "revision 2 was pushed" in alert(ann.submit(conversation, "merge", 409))
     ann.submit(conversation, "merge", 400, head="")
     assert "Approve" not in ann.get(f"{address}/changes?revision=1").texts("button")
     assert ann.get(f"{address}/changes?since=1").texts("summary/strong") == ["later"]
@@ -590,7 +590,7 @@ def test_without_scripts_a_review_keeps_its_texts_through_buttons_and_links_and_
     browser.follow("Resolve")
     propose(work, "later")
     browser.follow("Approve")
-    assert (texts(), "read it again" in browser.text("[role=alert]")) == (["Line 2", "Line 3", "Whole"], True)
+    assert (texts(), "2 was pushed" in browser.text("[role=alert]")) == (["Line 2", "Line 3", "Whole"], True)
     browser.follow("Comment")
     sent = json.loads(says(site.mount, f"review threads {work.name} 1 --json"))
     assert [(one["origin"]["line"], one["comments"][-1]["text"]) for one in sent] == [

@@ -94,7 +94,6 @@ def test_each_entrance_follows_a_guests_roles_through_renames(team, allowed):
     assert allowed("shop") == set()
     aspen("forge", "set", "shop", "--reader", "max")
     assert allowed("shop") == READER
-    # A member of release 0.10.0 takes a renamed guest for `*`, so only this policy keeps him from pushing.
     assert 'path "forge/shop" { capabilities = ["read"] }' in policy_of(team, "max")
     aspen("forge", "set", "shop", "--writer", "max")
     assert allowed("shop") == WRITER
@@ -198,6 +197,9 @@ def test_only_the_readers_of_a_repository_see_the_details_of_its_failing_mirror(
         for shown in (call(person, "cluster/show").text, person.get("/cluster").text()):
             assert ("takeover" in shown) == may_read
             assert ("buyer.git" in shown) == may_read
+    page = reader.get("/cluster")  # a cause often names its member, so the name does not precede it
+    assert any(cause.startswith("the mirror of") for cause in page.texts("p/strong"))
+    assert "mirror_failing on " in page.text()
     refusal = colleague.post("/forge/-/new", {"name": "clerk/board"}).text()
     assert "is a folder" in refusal
     assert "takeover" not in refusal

@@ -134,6 +134,7 @@ ROUTES = [
     ),
 ]
 MENUS = {
+    "Files": {"exports/team": "read"},
     "People": {"identity/entity/id/": "list"},
     "Audit": {"sys/audit-records": "read sudo"},
     "Secrets": OTHER,

@@ -132,7 +132,8 @@ def test_a_folders_report_shows_places_and_exceptions_also_for_keys_and_whole_mo
     team.write("secret/data/seen", data={"value": "v"})
     assert "leaves out the folder secret/seen/" in aspen("access who secret/seen")
     aspen("secrets allow cy secret/seen/")
-    assert "no record has this path" in aspen("audit search secret/seen/typo", REFUSED)
+    for path in "secret/seen/typo", "team/app":
+        assert re.search("no record has this path: .*forge/team/app", aspen(f"audit search {path}", REFUSED))
 
 
 def covered(rights, secret):
@@ -232,7 +233,8 @@ class Office:
         self.allow(self.chance.choice([one.name, str(one.uid)]) if one.is_linked else one.name, place)
         if self.chance.random() < 0.5:
             said = on_page(self.team, "disallow", one.name, place)
-            named = re.findall(r"(?:still read|;) secret/(\S+) \(shared with", said)
+            own = re.sub(rf"{self.subject} can still read .*?separate identity", "", said)
+            named = re.findall(r"(?:still read|;) secret/(\S+) \(shared with", own)
         else:
             said = self.aspen(f"secrets disallow --identity {one.name} secret/{place}")
             named = re.findall(r"can still read secret/(\S+) with .*\(policy", said)

@@ -104,7 +104,7 @@ def test_the_audit_words_git_and_leaves_out_views_until_asked(team, people, tmp_
         team.admin.get(address)
     page = team.admin.get("/audit")
     rows = page.texts("li/details/summary")
-    assert rows[0] == "tried to list the people AccessDenied", rows
+    assert rows[0] == "tried to list the people not allowed", rows
     for words in ("merged a patch as ", "deleted the tag v1 in", " to the new tag v1 in", "cloned, fetched"):
         assert [row for row in rows if words in row and "forge/app" in row], rows
     assert not [row for row in rows if "refs=" in row or "git." in row or "audit trail" in row]

@@ -5,7 +5,7 @@ from urllib.parse import urljoin
 
 import pytest
 
-from aspenfs.access.core.logins.challenge import Challenge
+from aspenfs.features.access.core.logins.challenge import Challenge
 from tests.mount.site.team import PASSWORD
 from tests.support.control.calling import Aspen
 from tests.support.forge.gits import commit, git, make
@@ -59,13 +59,15 @@ def test_a_list_calls_no_patch_ready_since_it_may_have_conflicts(team, aspen):
     git(work, "push", "origin", "HEAD:refs/for/main")
     team.admin.submit(team.admin.get("/forge/conflict/-/patches/2"), "approve")
     assert "Merging is blocked" in team.admin.get("/forge/conflict/-/patches/1").text("#merge")
-    for text in (
-        team.admin.get("/").text("#waiting"),
-        team.admin.get("/waiting").text("#ready"),
-        aspen("review waiting"),
+    for text, fact in (
+        (team.admin.get("/").text("#waiting"), "approved"),
+        (team.admin.get("/waiting").text("#ready"), "1 approval"),
+        (aspen("review waiting"), "passed"),
     ):
-        assert ("conflict" in text, "passed" in text, "ready" in text) == (True, True, False), text
+        assert ("conflict" in text, fact in text, "ready" in text) == (True, True, False), text
     assert [one["reason"] for one in json.loads(aspen("review waiting --json"))] == ["ready"]
+    aspen("review comment conflict 1 file:1 -m Why")  # which blocks no merge
+    assert team.admin.get("/").texts("#waiting//li/span")[1::2] == ["1 open thread"]
 
 
 def test_no_page_links_to_a_deleted_branch_or_a_later_path(team, aspen):

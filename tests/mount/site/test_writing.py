@@ -222,6 +222,114 @@ def test_a_long_diff_keeps_its_navigation_its_place_its_folds_and_its_drafts(tea
     assert texts(browser) == []
 
 
+def value_of(browser, name):
+    texts(browser)
+    return browser.evaluate(f"document.querySelector('[name={name}]').value")
+
+
+def test_a_draft_and_its_form_stay_with_their_repository_when_a_namesake_takes_its_name(team, ann, browser):
+    name, issue = create(team, ann)
+    browser.open(team.url + issue)
+    browser.type("#reply textarea", "Private")
+    team.call("forge.rename", name=name, new_name=f"{name}-old")
+    team.call("forge.create", name=name, writers=["ann"])
+    ann.post(f"/forge/{name}/-/issues/new", {"title": "Public"})
+    browser.follow("Comment")
+    assert f"is now called {name}-old" in browser.text("[role=alert]")
+    assert browser.text("textarea") == "Private"
+    browser.open(team.url + issue)
+    assert (texts(browser), "Private" in browser.text(".timeline")) == ([], False)
+    browser.open(f"{team.url}/forge/{name}-old/-/issues/1")
+    assert texts(browser) == ["Private"]
+
+
+def test_a_draft_of_release_0_11_comes_back(team, ann, browser):
+    _, issue = create(team, ann)
+    browser.open(team.url + issue)
+    key, draft = f"draft\nann\n{issue}\nbody", json.dumps({"text": "Old", "shown": "", "isSent": False})
+    browser.evaluate(f"localStorage.setItem({json.dumps(key)}, {json.dumps(draft)})")
+    browser.reload()
+    assert texts(browser) == ["Old"]
+
+
+def test_a_send_that_fails_keeps_a_draft_that_equals_an_earlier_text(team, ann, browser):
+    name, issue = create(team, ann)
+    ann.post(issue, {"action": "comment", "body": "Thanks"})
+    new_issue = f"{team.url}/forge/{name}/-/issues/new"
+    for address, field, text, button in (
+        (team.url + issue, "#reply textarea", "Thanks", "Comment"),
+        (new_issue, "[name=title]", "Broken", "Open issue"),
+    ):
+        browser.open(address)
+        browser.type(field, text)
+        with browser.offline():
+            browser.follow(button)
+    browser.open(team.url + issue)
+    assert texts(browser) == ["Thanks"]
+    browser.open(new_issue)
+    assert value_of(browser, "title") == "Broken"
+
+
+def test_labels_outlast_a_reload_until_they_are_stored(team, ann, browser):
+    name, _ = create(team, ann)
+    new_issue = f"{team.url}/forge/{name}/-/issues/new"
+    browser.open(new_issue)
+    browser.type("[name=title]", "Slow")
+    browser.type("[name=labels]", "ui,Bug")
+    browser.reload()
+    assert value_of(browser, "labels") == "ui,Bug"
+    browser.follow("Open issue")
+    browser.click("#labels summary")
+    browser.type("#labels [name=labels]", ",docs")
+    browser.reload()
+    assert value_of(browser, "labels") == "Bug, ui,docs"
+    press(browser, "#labels [name=labels]")
+    assert value_of(browser, "labels") == "Bug, docs, ui"
+    browser.open(new_issue)
+    assert (value_of(browser, "title"), value_of(browser, "labels")) == ("", "")
+
+
+def test_the_choices_for_a_merge_outlast_a_reload_a_comment_and_a_refusal(team, ann, browser):
+    def choices():
+        is_ticked = "document.querySelector('[name=delete_branch]').checked"
+        return texts(browser), value_of(browser, "method"), browser.evaluate(is_ticked)
+
+    name, _ = create(team, ann)
+    browser.open(team.url + propose(team, name))
+    browser.type("[name=method]", "Squash")
+    browser.click("[name=delete_branch]")
+    browser.click("#merge summary")
+    browser.type("#merge textarea", "My message")
+    browser.reload()
+    assert choices() == (["My message"], "squash", True)
+    browser.type("#reply textarea", "My message")
+    browser.follow("Comment")
+    assert choices() == (["My message"], "squash", True)
+    team.call("tracker.edit", name=name, number=2, draft=True)
+    browser.follow("Merge")
+    assert "draft" in browser.text("[role=alert]")
+    assert choices() == (["My message"], "squash", True)
+
+    team.call("tracker.edit", name=name, number=2, draft=False)
+    browser.reload()
+    git(team.mount.base / name, "commit", "--allow-empty", "-m", "Later")
+    git(team.mount.base / name, "push", team.mount.mountpoint / f"forge/{name}.git", "HEAD:refs/heads/topic")
+    browser.follow("Merge")
+    assert "revision 2 was pushed" in browser.text("[role=alert]").lower()
+    browser.follow("Merge")
+    assert (texts(browser), "Merged into main" in browser.text("#merge")) == ([], True)
+    assert "method" not in browser.evaluate("Object.keys(localStorage).join()")
+
+
+def test_a_comment_that_is_sent_from_the_diff_leaves_its_box(team, ann, browser):
+    name, _ = create(team, ann)
+    browser.open(f"{team.url}{propose(team, name)}/changes?path=a.py&side=new&line=1")
+    browser.type(".unsent textarea", "On a line")
+    browser.type("#reply textarea", "On the whole")
+    browser.follow("Close patch")
+    assert texts(browser) == ["On a line"]
+
+
 def test_drafts_are_kept_from_the_next_person_and_end_with_the_sign_out(team, ann, browser):
     name, _ = create(team, ann)
     address = f"{team.url}/forge/{name}/-/issues/new"

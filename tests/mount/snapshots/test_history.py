@@ -14,6 +14,7 @@ import pytest
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.file_history import start_without_scheduled_moments, take_moment
+from tests.support.mount.scripts import orphans
 from tests.support.mount.storing import ask, aspen, refused
 from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
@@ -85,6 +86,11 @@ def present(host: Node) -> str:
     return names[0]
 
 
+def wait_until_at_rest(node: Node) -> None:
+    """A client holds the removed files of earlier tests for a while, and their deletion is a change."""
+    assert wait_for(lambda: not orphans(node), DEADLINE_S)
+
+
 def test_a_new_cluster_has_the_history_on(node: Node) -> None:
     assert node.call("files.keep")["keep_s"] == 7 * 86_400
 
@@ -125,6 +131,7 @@ def test_rsync_copies_from_a_moment(node: Node, host: Node) -> None:
 
 
 def test_reading_files_and_changing_keys_takes_no_moment(node: Node) -> None:
+    wait_until_at_rest(node)
     node.sh("echo one > files/a; touch -a -d 2001-01-01 files/a; echo 1 > kv/k")
     moment = take_moment(node)
     aspen(node, "snapshot", "create")
@@ -135,6 +142,7 @@ def test_reading_files_and_changing_keys_takes_no_moment(node: Node) -> None:
 
 
 def test_callers_share_one_extra_moment_each_ten_seconds(node: Node, trusted_client: ClientHost) -> None:
+    wait_until_at_rest(node)
     node.sh("echo one > files/a")
     scheduled = take_moment(node)
     assert present(trusted_client) == scheduled

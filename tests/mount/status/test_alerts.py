@@ -5,7 +5,7 @@ from contextlib import closing
 from http.client import HTTPConnection
 from typing import Final
 
-from aspenfs.cli.install_system import SYSTEM_FILES
+from aspenfs.cli.installation.install_system import SYSTEM_FILES
 from aspenfs.client.connection import ControlClient
 from aspenfs.daemon.status.metric_help import HELP
 from aspenfs.daemon.status.metrics import SUCCESSORS

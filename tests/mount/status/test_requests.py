@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 
 from aspenfs import errors
-from aspenfs.cli.top import _screen
+from aspenfs.cli.status.top import _screen
 from aspenfs.client.connection import ControlClient
-from aspenfs.host.paths import users_socket
+from aspenfs.host.state_directory.paths import users_socket
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import BIN, Mount

@@ -15,7 +15,7 @@ from functools import partial
 
 import pytest
 
-from aspenfs.host import installed
+from aspenfs.host.installation import installed
 from aspenfs.state_machine import levels
 from tests.support.forge.gits import commit, git, make
 from tests.support.mount import forking, holders, releases

@@ -13,8 +13,8 @@ import pytest
 
 from aspenfs.cluster.raft.types import EntryKind
 from aspenfs.cluster.wal.log import Wal
-from aspenfs.host import identity
 from aspenfs.host.disk import RealDisk
+from aspenfs.host.state_directory import identity
 from aspenfs.state_machine import commands, levels
 from aspenfs.state_machine.commands import Command
 from tests.support.mount import releases

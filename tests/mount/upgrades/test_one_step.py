@@ -9,8 +9,8 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
-from aspenfs.host import installed
-from aspenfs.host.releases import BOTH_WAYS, OLD_MOUNT
+from aspenfs.host.installation import installed
+from aspenfs.host.installation.releases import BOTH_WAYS, OLD_MOUNT
 from aspenfs.state_machine import levels
 from tests.support.mount import forking, releases
 from tests.support.mount.clients import ClientHost, make_export, open_secrets

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from aspenfs import errors, limits
-from aspenfs.events.core import journal_reader
+from aspenfs.features.events.core import journal_reader
 from aspenfs.features.files.core.layout import I64
 from aspenfs.state_machine import commands, journal, levels
 from aspenfs.state_machine.apply import state_hash

@@ -72,15 +72,15 @@ async def applied(node: Node) -> None:
     node.store.pipeline.apply_now()
 
 
-def backup_of(node: Node, directory: Path) -> OnlineBackup:
+def backup_of(node: Node, directory: Path, clock: Any = None) -> OnlineBackup:
     return OnlineBackup(
-        node.store,
-        node.volume.chunks,
-        node.chunk_store,
-        FakeClock(),
-        directory,
-        "test",
-        node.volume.delegations.ask_all,
+        store=node.store,
+        chunks=node.volume.chunks,
+        chunk_store=node.chunk_store,
+        clock=clock or FakeClock(),
+        directory=directory,
+        release="test",
+        commit_delegated=node.volume.delegations.ask_all,
     )
 
 

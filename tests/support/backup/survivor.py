@@ -10,8 +10,8 @@ from aspenfs.cluster.raft.types import Configuration, EntryKind
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.read_view import CONFIGURATION, TERM
 from aspenfs.cluster.wal.log import Wal
-from aspenfs.host import identity
 from aspenfs.host.disk import RealDisk
+from aspenfs.host.state_directory import identity
 from aspenfs.host.system import SystemEntropy
 from aspenfs.state_machine import commands
 from aspenfs.state_machine.commands import TXN, Command

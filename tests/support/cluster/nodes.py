@@ -16,8 +16,8 @@ from aspenfs.cluster.peers.ca import ClusterCa, NodeName
 from aspenfs.cluster.peers.credentials import NodeCredentials
 from aspenfs.cluster.peers.network import PeerNetwork
 from aspenfs.cluster.raft.messages import Message, MessageType
-from aspenfs.host import identity
-from aspenfs.host.identity import Incarnation, NodeIdentity
+from aspenfs.host.state_directory import identity
+from aspenfs.host.state_directory.identity import Incarnation, NodeIdentity
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine import levels
 from tests.support.trio_loop import in_trio

@@ -13,8 +13,8 @@ from aspenfs.cluster.raft.configuration_changes import ChangeKind, Configuration
 from aspenfs.cluster.raft.messages import Message
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.features.files.core.schema import SCHEMA
-from aspenfs.host import identity
-from aspenfs.host.identity import NodeIdentity
+from aspenfs.host.state_directory import identity
+from aspenfs.host.state_directory.identity import NodeIdentity
 from aspenfs.host.system import SystemClock, SystemEntropy
 from tests.support.waiting import until
 

@@ -22,23 +22,23 @@ import trio.testing
 from aspenfs import errors
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.chunks.core.rows import named_by
-from aspenfs.features.check import Problem
 from aspenfs.features.files.core.check import FilesystemCheck
 from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
-from aspenfs.patience import is_patient
 from aspenfs.state_machine import commands, scopes
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.levels import DELEGATIONS
 from aspenfs.state_machine.memory_state import MemoryState
+from aspenfs.state_machine.patience import is_patient
 from aspenfs.state_machine.speculative.writes import SpeculativeWrites
 from aspenfs.state_machine.state import Outcome
 from aspenfs.state_machine.store import Dedup, Observer
 from aspenfs.state_machine.types import Compare, Event, Operation, Record, TxnResult
 from aspenfs.state_machine.watch import Watcher
+from aspenfs.stored.check import Problem
 from aspenfs.vfs.tree import Usage
 from tests.support.coherence.peers import HostPeers
 from tests.support.files.volumes import MemoryChunks

@@ -4,7 +4,7 @@ from mmap import PAGESIZE
 from pathlib import Path
 
 from aspenfs.daemon.check.node import CheckFinding, check_offline
-from aspenfs.host.paths import StateDirectory
+from aspenfs.host.state_directory.paths import StateDirectory
 
 
 def check(directory: Path, *, repair: bool) -> list[CheckFinding]:

@@ -4,9 +4,9 @@ from collections.abc import Generator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from aspenfs.daemon.mount_options import parse_mount
 from aspenfs.daemon.node import Node
-from aspenfs.host.paths import StateDirectory
+from aspenfs.daemon.options.mount_options import parse_mount
+from aspenfs.host.state_directory.paths import StateDirectory
 
 
 @contextmanager

@@ -6,11 +6,11 @@ from typing import Any
 import trio
 import trio.testing
 
-from aspenfs.events.core import cluster_events, kv_events, maintenance
-from aspenfs.events.core.cluster_events import ObservedCluster, ObservedMember
-from aspenfs.events.core.envelope import StreamEvent, StreamPosition
-from aspenfs.events.core.selection import EventSelection
-from aspenfs.events.core.stream import EventStream
+from aspenfs.features.events.core import cluster_events, kv_events, maintenance
+from aspenfs.features.events.core.cluster_events import ObservedCluster, ObservedMember
+from aspenfs.features.events.core.envelope import StreamEvent, StreamPosition
+from aspenfs.features.events.core.selection import EventSelection
+from aspenfs.features.events.core.stream import EventStream
 from aspenfs.state_machine import journal
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import Operation, Record

@@ -18,9 +18,9 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
-from aspenfs.sim.consistency.history import CallHistory, HistoryCall
 from aspenfs.state_machine.types import prefix_end
 from tests.support.waiting import pause
+from tools.simulator.consistency.history import CallHistory, HistoryCall
 
 KEYS: Final = 4  # of an epoch
 PREFIX: Final = b"chaos/"

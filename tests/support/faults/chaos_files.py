@@ -12,8 +12,8 @@ from abc import abstractmethod
 from collections.abc import Callable
 from typing import Any, Final
 
-from aspenfs.sim.consistency.history import HistoryCall
 from tests.support.faults.chaos_clients import Damage, Directories, Gate, Job, Workload, read_whole
+from tools.simulator.consistency.history import HistoryCall
 
 NAMES: Final = 3  # of an epoch
 FILES: Final = 3

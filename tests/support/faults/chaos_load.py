@@ -14,10 +14,10 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from aspenfs.sim.consistency import history
 from tests.support.faults.chaos_clients import Gate, Job, Keys, Watcher, Workload
 from tests.support.faults.chaos_files import Appends, Files, Locked, Names
 from tests.support.faults.chaos_series import Builder, Visitor
+from tools.simulator.consistency import history
 
 WATCH_S: Final = 60.0  # for the end to be seen
 

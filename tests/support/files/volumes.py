@@ -9,13 +9,13 @@ import trio
 
 from aspenfs import errors
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
-from aspenfs.features.check import Problem
 from aspenfs.features.files.core.check import FilesystemCheck
 from aspenfs.features.files.core.layout import USAGE_KEY
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import absent
+from aspenfs.stored.check import Problem
 from aspenfs.vfs.tree import Usage
 from tests.support.trees.subject import CountingEntropy, StepClock, User
 from tests.support.vfs.mounts import TestMount

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import CallerCredentials
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import CallerCredentials
 from aspenfs.features.forge.service.self_service import METHODS
 from aspenfs.features.forge.web.authentication import identify
 from aspenfs.web.connection import HttpPeer

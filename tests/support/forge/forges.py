@@ -67,7 +67,7 @@ class Bytes:
 def forge() -> Forge:
     clock = FakeClock()
     store = MemoryStore(clock, FakeEntropy(), trio.Event)
-    made = Forge(store, ChunksHere(store), clock, FakeEntropy(), lambda: "n1")
+    made = Forge(store=store, chunks=ChunksHere(store), clock=clock, entropy=FakeEntropy(), host=lambda: "n1")
     store.observe(made.apply, (b"g/",))
     return made
 

@@ -8,9 +8,9 @@ from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.features.forge.core.refs.connectivity import ProvenIds
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.core.repository import Repository
-from aspenfs.features.forge.service.garbage_collection import collect
+from aspenfs.features.forge.service.git.garbage_collection import collect
+from aspenfs.features.forge.service.git.pack_verification import DiskSource
 from aspenfs.features.forge.service.host import GitHost
-from aspenfs.features.forge.service.pack_verification import DiskSource
 from tests.support.forge.forges import ChunksHere, forge
 from tests.support.forge.gits import git
 from tests.support.forge.packs import hex_of, loose_of, pack_of

@@ -45,7 +45,14 @@ class Team:
     def __init__(self, merger: Merger | None = None) -> None:
         self.clock = clock = FakeClock()
         self.store = SharedStore(clock, FakeEntropy(), trio.Event)
-        self.forge = Forge(self.store, ChunksHere(self.store), clock, FakeEntropy(), lambda: "n1", merger)
+        self.forge = Forge(
+            store=self.store,
+            chunks=ChunksHere(self.store),
+            clock=clock,
+            entropy=FakeEntropy(),
+            host=lambda: "n1",
+            merger=merger,
+        )
         self.store.observe(self.forge.apply, (b"g/",))
         self._seconds = itertools.count(1_700_000_000)
 

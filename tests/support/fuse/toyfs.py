@@ -40,7 +40,7 @@ from aspenfs.fuse.handshake import ASYNC_DIO, PARALLEL_DIROPS, Handshake
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import FOPEN_NOFLUSH, OPEN_FLAGS_AT, WRITE_IN
 from aspenfs.fuse.write_backs import WriteBackWaits
-from aspenfs.host.fair_shares import FairShares
+from aspenfs.host.loop.fair_shares import FairShares
 from tests.support.waiting import trio_pause
 
 TICK_S = 0.01

@@ -22,12 +22,14 @@ import aspenfs.fuse  # noqa: F401 – loads the tap, which must come before pyfu
 import pyfuse3
 import trio
 
-from aspenfs.daemon import client, node, trees, value_host
+from aspenfs.daemon import client, node, trees
+from aspenfs.daemon.mount import value_host
 from aspenfs.daemon.status import requests
-from aspenfs.features.client_mounts.service import channel, credentials_file, dial, link
-from aspenfs.features.client_mounts.service.client_cache import ClientCache
+from aspenfs.features.client_mounts.service.client import credentials_file, dial, link
+from aspenfs.features.client_mounts.service.member import channel
+from aspenfs.features.client_mounts.service.member.client_cache import ClientCache
 from aspenfs.fuse import handshake, listing_ages, loop, mounts, notifier, session, tap
-from aspenfs.host.callers import CALLERS
+from aspenfs.host.processes.callers import CALLERS
 from aspenfs.vfs.tree import OpenFile
 from tests.support.coherence.hosts import EPOCH_NS
 from tests.support.model.caches import TAKEN_S, Caches

@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import count
 from typing import Any
 
-from aspenfs.host import callers
+from aspenfs.host.processes import callers
 from tests.support.model import device
 from tests.support.model.caches import PAGE, Dentry
 from tests.support.model.device import Attributes, Op

@@ -28,7 +28,7 @@ from tests.support.model import patches
 import trio
 import trio.testing
 
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.access.core.request import SecretsOperation
 from aspenfs.features.client_mounts.core.export import TRUST_ROOT, Export, ExportPath
 from aspenfs.features.client_mounts.service.registry import Registry
 from aspenfs.features.files.tree.tree import FilesTree

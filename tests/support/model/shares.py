@@ -4,7 +4,7 @@ from collections.abc import Hashable
 
 import trio
 
-from aspenfs.host.fair_shares import FairShares
+from aspenfs.host.loop.fair_shares import FairShares
 from tests.support.model.world import World
 
 _WAIT_S_MAX = 0.2

@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.access.core.request import SecretsOperation
 from aspenfs.features.secrets.core.engines import ENGINES
 from tests.support.coherence.hosts import HostStore
 from tests.support.model.daemons import Cluster, open_access

@@ -3,6 +3,7 @@
 import errno
 import math
 import os
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import count
@@ -41,6 +42,7 @@ class Workload:
         self._pauses_s = self.some((0.0, 0.0, 0.003, 0.003, 0.1, 1.2))
         self._numbers, self._faults_left = count(1), _FAULTS_MAX
         self.restarted_s = -math.inf  # when a member's last restart has ended
+        self._lost_writes = Counter[Host]()  # those that no rename has reported yet
         self._lasting: dict[tuple[Host, int], Process] = {}
 
     async def run(self) -> None:
@@ -71,6 +73,8 @@ class Workload:
     ) -> None:
         """Checks the error of a program that began at `start_s`."""
         is_lost = failure.errno in (errno.EIO, errno.ESTALE) and process.host.is_disrupted(start_s)
+        if failure.errno == errno.EIO:
+            is_lost = self._follows_lost_write(process, is_disrupted=is_lost) or is_lost
         # It matters that a call without permission fails, and not which of its errors comes first.
         if failure.errno in permitted or (DENIALS & {*permitted} and failure.errno in _REFUSALS):
             return
@@ -87,6 +91,15 @@ class Workload:
             self.broken("a granted permission holds at once", process, f"{process.call[0]} was denied")
         else:
             self.broken(f"no spurious {shown(failure)}", process, f"{process.call[0]} has failed")
+
+    def _follows_lost_write(self, process: Process, *, is_disrupted: bool) -> bool:
+        """Whether an EIO is that of the one rename that a lost write fails, however much later it comes."""
+        if is_disrupted and process.call[0] in ("write", "close"):
+            self._lost_writes[process.host] += 1
+        elif process.call[0] == "rename" and self._lost_writes[process.host]:
+            self._lost_writes[process.host] -= 1
+            return True
+        return False
 
     def _is_forced(self, process: Process, failure: OSError, start_s: float) -> bool:
         """Whether a denial is among the limits of docs/dev/design/coherence.md. A takeover or a reconnection

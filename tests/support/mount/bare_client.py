@@ -24,7 +24,7 @@ from aspenfs.features.client_mounts.core.protocol import (
     Attach,
     Reference,
 )
-from aspenfs.features.client_mounts.service import dial
+from aspenfs.features.client_mounts.service.client import dial
 from aspenfs.limits import PEER_FRAME_BYTES_MAX
 from aspenfs.vfs.tree import Attr
 from tests.support.waiting import DEADLINE_S, trio_pause

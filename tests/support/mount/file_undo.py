@@ -19,7 +19,7 @@ TEAM = 2000  # a group of both
 # It imports first, since the checkout may be private, and a capability would falsify the user's rights.
 _LAUNCHER = f"""
 import json, os, sys
-import aspenfs.cli.aspen, aspenfs.console.habits, aspenfs.features.files.cli.files, aspenfs.host.exact_json
+import aspenfs.cli.aspen, aspenfs.console.habits, aspenfs.features.files.cli.files, aspenfs.formats.exact_json
 uid = int(sys.argv.pop(1))
 os.setgroups([{TEAM}])
 os.setgid(uid)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import unquote
 
-from aspenfs.daemon.unsaved_folder import folder_of
+from aspenfs.daemon.mount.unsaved_folder import folder_of
 from tests.support.mount.clusters import Node
 from tests.support.waiting import DEADLINE_S
 

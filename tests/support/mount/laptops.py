@@ -5,7 +5,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from aspenfs.host.paths import runtime_path
+from aspenfs.host.state_directory.paths import runtime_path
 from tests.support.mount.mounting import BIN, ROOT, alive, kill_with_keeper
 from tests.support.mount.networks import without_mounts
 from tests.support.waiting import DEADLINE_S, wait_for

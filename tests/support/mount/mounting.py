@@ -15,11 +15,11 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from aspenfs.access.service.keyholder import swap
-from aspenfs.cli.keeper_client import KeptMount
+from aspenfs.cli.mounts.keeper_client import KeptMount
+from aspenfs.features.access.service.keyholder import swap
 from aspenfs.fuse import mounts
 from aspenfs.host.mountpoint import set_immutable
-from aspenfs.host.paths import StateDirectory, users_socket
+from aspenfs.host.state_directory.paths import StateDirectory, users_socket
 from tests.support.mount.forking import forked
 from tests.support.mount.forking.confinement import outer_pid
 from tests.support.waiting import DEADLINE_S, wait_for

@@ -9,20 +9,20 @@ from xml.etree.ElementTree import Element, SubElement
 
 import requests
 
+from aspenfs.features.client_mounts.web.files import uploads
 from aspenfs.features.forge.web.pages import writing
-from aspenfs.features.secrets.web import copying
-from aspenfs.features.site.web import invitation
+from aspenfs.features.secrets.web import copying, leaving
 from aspenfs.features.site.web.copy_button import COPY_SCRIPT
-
-# The secret's editor sends this with a refused save, so that Back leads to no error page.
-_FORGET_POST = 'history.replaceState(null, "", location.href);'
+from aspenfs.features.site.web.people import invitation
 
 
 def _without_own_script(response: requests.Response) -> str:
     """Takes one of the site's exact scripts out of its page, once, if the CSP admits only it."""
     scripts = [copying.SCRIPT] if 'id="fields"' in response.text else [COPY_SCRIPT, writing.SCRIPT]
-    if response.request.method == "POST" and not response.ok:
-        scripts.append(_FORGET_POST)
+    if 'id="editor"' in response.text:
+        scripts.append(leaving.SCRIPT)
+    if "/~files/" in response.url:
+        scripts.append(uploads.SCRIPT)
     if "/invitation" in response.url:
         scripts.append(invitation._SCRIPT)
     directives = response.headers.get("content-security-policy", "").split("; ")

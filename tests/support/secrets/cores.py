@@ -5,10 +5,10 @@ from typing import Any
 
 import trio
 
-from aspenfs.access.core.request import SecretsOperation, SecretsResponse
-from aspenfs.access.core.router import CallerCredentials
-from aspenfs.access.core.seal.keyholder import KeyHolder
-from aspenfs.access.core.system.status import ALONE, NodeDescription
+from aspenfs.features.access.core.request import SecretsOperation, SecretsResponse
+from aspenfs.features.access.core.router import CallerCredentials
+from aspenfs.features.access.core.seal.keyholder import KeyHolder
+from aspenfs.features.access.core.system.status import ALONE, NodeDescription
 from aspenfs.features.secrets.core.engines import SecretsCore
 from aspenfs.host.system import SystemEntropy
 from aspenfs.state_machine.memory_store import MemoryStore
@@ -55,7 +55,13 @@ class Secrets:
         self.clock = FakeClock()
         self.store = store or MemoryStore(self.clock, FakeEntropy(), trio.Event)
         self.core = SecretsCore(
-            self.store, KeysHere(), self.clock, entropy or FakeEntropy(), lambda: "n1", node=node, **more
+            store=self.store,
+            keys=KeysHere(),
+            clock=self.clock,
+            entropy=entropy or FakeEntropy(),
+            host=lambda: "n1",
+            node=node,
+            **more,
         )
         self.shares: list[str] = []
         self.root_token = ""

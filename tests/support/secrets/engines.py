@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 import trio
 
-from aspenfs.access.core.request import (
+from aspenfs.features.access.core.request import (
     ROOT,
     CallerIdentity,
     SecretsEngine,
@@ -13,8 +13,8 @@ from aspenfs.access.core.request import (
     SecretsRequest,
     SecretsResponse,
 )
-from aspenfs.access.core.seal.keyring import Keyring
-from aspenfs.access.core.storage import SealedStorage
+from aspenfs.features.access.core.seal.keyring import Keyring
+from aspenfs.features.access.core.storage import SealedStorage
 from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
 

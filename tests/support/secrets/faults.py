@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any
 
 from aspenfs import errors
-from aspenfs.access.core.router import CallerCredentials
+from aspenfs.features.access.core.router import CallerCredentials
 from aspenfs.host.system import SystemEntropy
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import EQUAL, compare_mod_revision

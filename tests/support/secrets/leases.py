@@ -4,9 +4,9 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from aspenfs import errors
-from aspenfs.access.core.mounts import Tuning
-from aspenfs.access.core.request import JSON, CallerIdentity, SecretLease, SecretsResponse
-from aspenfs.access.core.tokens.leases import LeaseHolder, SecretLeases
+from aspenfs.features.access.core.mounts import Tuning
+from aspenfs.features.access.core.request import JSON, CallerIdentity, SecretLease, SecretsResponse
+from aspenfs.features.access.core.tokens.leases import LeaseHolder, SecretLeases
 from tests.support.secrets.engines import Bench, ask, bench
 
 CALLER = CallerIdentity(name="token t1", token="t1")

@@ -1,7 +1,7 @@
 """An audit trail in memory, and a core that writes to it."""
 
 from aspenfs import errors
-from aspenfs.access.core.audit.records import AuditRecord
+from aspenfs.features.access.core.audit.records import AuditRecord
 from tests.support.secrets.cores import Secrets
 
 

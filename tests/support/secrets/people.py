@@ -8,11 +8,11 @@ import trio
 import trio.testing
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
-from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.logins import methods
-from aspenfs.access.core.logins.approle import AppRoles
-from aspenfs.access.core.logins.method import Login, TokenParameters
-from aspenfs.access.core.router import CallerCredentials
+from aspenfs.features.access.core.identity.index import IdentityIndex
+from aspenfs.features.access.core.logins import methods
+from aspenfs.features.access.core.logins.approle import AppRoles
+from aspenfs.features.access.core.logins.method import Login, TokenParameters
+from aspenfs.features.access.core.router import CallerCredentials
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.web.authentication import identify
 from aspenfs.features.secrets.core.ssh.keys import public_text

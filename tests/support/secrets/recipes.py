@@ -6,7 +6,7 @@ from pathlib import Path
 from tests.support.secrets.issuer import GITHUB, GITLAB, KUBERNETES, Issuer
 
 ROOT = Path(__file__).parents[3]
-PAGES = "".join((ROOT / page).read_text() for page in ("docs/logins.md", "docs/reference/access.md"))
+PAGES = "".join((ROOT / page).read_text() for page in ("docs/single-sign-on.md", "docs/reference/access.md"))
 # kubeadm's issuer is a name inside the cluster, and differs from the address that serves its keys.
 _POD = KUBERNETES | {"iss": "https://kubernetes.default.svc.cluster.local"}
 # Mount, role, the claims that it accepts, and changes to them that it refuses.

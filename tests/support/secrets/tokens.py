@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from aspenfs import errors
-from aspenfs.access.core.request import CallerIdentity, SecretsResponse
-from aspenfs.access.core.tokens.tokens import Tokens
+from aspenfs.features.access.core.request import CallerIdentity, SecretsResponse
+from aspenfs.features.access.core.tokens.tokens import Tokens
 from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.secrets.engines import Bench, ask, bench
 from tests.support.state_machine.subject import FakeClock

@@ -160,7 +160,7 @@ class KVSetup:
     def __init__(self) -> None:
         self.clock = StepClock()
         self.store = MemoryStore(self.clock, CountingEntropy(), trio.Event)
-        self.tree = KVTree(self.store, self.clock, uid=1000, gid=1000)
+        self.tree = KVTree(store=self.store, clock=self.clock, uid=1000, gid=1000)
         self.mounted = Mounted(self.tree)
         self.stale: list[Invalidation] = []
         self.events: list[Event] = []

@@ -160,6 +160,16 @@ class Browser:
         for command, params in (("enable", {}), ("setExtraHTTPHeaders", {"headers": headers})):
             _call(f"{self._session}/goog/cdp/execute", {"cmd": f"Network.{command}", "params": params})
 
+    @contextmanager
+    def offline(self) -> Iterator[None]:
+        """Lets each request fail meanwhile, as without a network."""
+        conditions = {"offline": True, "latency": 0, "throughput": -1}
+        _call(f"{self._session}/chromium/network_conditions", {"network_conditions": conditions})
+        try:
+            yield
+        finally:
+            _call(f"{self._session}/chromium/network_conditions", method="DELETE")
+
     def screenshot(self, path: Path) -> None:
         path.write_bytes(base64.b64decode(_call(f"{self._session}/screenshot", method="GET")))
 

@@ -16,8 +16,8 @@ import trio
 import trio.testing
 from starlette.routing import BaseRoute
 
-from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
-from aspenfs.access.core.router import CallerCredentials
+from aspenfs.features.access.core.request import JSON, SecretsOperation, SecretsResponse
+from aspenfs.features.access.core.router import CallerCredentials
 from aspenfs.web.certificate import ReloadingCertificate
 from aspenfs.web.server import HttpServer
 from tests.support.waiting import DEADLINE_S
@@ -66,7 +66,7 @@ class Served:
         rate: float = 1,
     ) -> None:
         self.path, self.port = path, 0
-        self._front, self._certificate = HttpServer(routes), certificate
+        self._front, self._certificate = HttpServer(routes=routes), certificate
         self._started = threading.Event()
         self._clock = clock = None if rate == 1 else trio.testing.MockClock(rate=rate)
         self._thread = threading.Thread(target=partial(trio.run, self._main, clock=clock), daemon=True)
@@ -159,7 +159,7 @@ def vault(core: Echo, rate: float = 1) -> Iterator[Served]:
     """Vault's API in front of `core`."""
 
     def routes() -> Sequence[BaseRoute]:
-        from aspenfs.access.web import vault
+        from aspenfs.features.access.web import vault
 
         return vault.routes(core)
 

@@ -12,7 +12,10 @@ from tests.support.waiting import DEADLINE_S, wait_for
 
 # This probe counts each call to a member whose answer the client waits for.
 ROUND_TRIPS = """
-from aspenfs.features.client_mounts.service.link import MemberLink
+try:
+    from aspenfs.features.client_mounts.service.client.link import MemberLink
+except ImportError:  # COMPAT(0.11.0): it has the module one folder higher
+    from aspenfs.features.client_mounts.service.link import MemberLink
 
 class Answer:
     def __init__(self, event):

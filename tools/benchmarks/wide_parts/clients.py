@@ -31,6 +31,26 @@ def client_mount(lab: Lab, count: int) -> Iterator[Row]:
     yield Row("rm -r", f"rm -r {top}/files/tree")
 
 
+def shares(lab: Lab, count: int) -> Iterator[Row]:
+    """So many people have a share each, and the first of them is in all."""
+
+    def add_shares() -> None:
+        for number in range(count):
+            lab.ask("POST", "identity/entity", name=f"u{number}")
+            lab.node.call("share.add", path=f"files/s{number}", who=["u0", f"u{number}"], write=True)
+
+    yield Row("share add", add_shares, is_needed=True)
+    yield Row("share list", "aspen share")
+    yield Row("access show", "aspen access show u0")
+    yield Row("access who", "aspen access who exports/s1")
+    yield Row("status", "aspen status")
+    person = lab.ask("GET", "identity/entity/name/u0")["data"]["id"]
+    yield lab.page(f"/people/{person}")._replace(name="page of that person")
+    yield Row("share --without", "aspen share files/s1 --without u0")
+    yield Row("share --end", "aspen share files/s2 --end")
+    yield Row("identity revoke", "aspen identity revoke u0 --yes")
+
+
 def many_clients(lab: Lab, count: int) -> Iterator[Row]:
     """An export has so many clients. `tools/bench clients --only fleet` measures their sessions."""
     make_export(lab.node, "all")

@@ -2,15 +2,19 @@
 
 import os
 import random
+import stat
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+from aspenfs.daemon.mount.unsaved_folder import KeptFile, folder_of
 from tests.support.mount.file_history import take_moment
 from tools.benchmarks.wide_parts.lab import Lab, Row
 
 _FOLDER_FILES: Final = 50
+_LARGE_FOLDER_FILES: Final = 1000
 _PAGE_BYTES: Final = 4096
 _PAGES_IN_SYNC: Final = 10
 
@@ -33,6 +37,8 @@ def many_files(lab: Lab, count: int) -> Iterator[Row]:
     take_moment(lab.node)
     yield Row("snapshot diff of one", "aspen snapshot diff two")
     yield Row("files history", "aspen files history files/tree")
+    lab.ask("POST", "identity/entity", name="ann")
+    yield Row("share the folder", "aspen share files/tree --with ann")
     yield Row("quota set", "aspen quota set files/tree --bytes 10G; aspen quota remove files/tree")
     yield Row("status", "aspen status")
     yield Row("check", "aspen check")
@@ -42,6 +48,40 @@ def many_files(lab: Lab, count: int) -> Iterator[Row]:
     yield Row("snapshot delete", "aspen snapshot delete --yes one")
     yield Row("restart", lab.node.restart)
     yield Row("join", lab.join)
+
+
+def _make_tiny_files(top: Path, count: int) -> None:
+    """Makes files in the cheapest way: three of four stay empty, and need only one call."""
+    for number in range(count):
+        path = top / f"d{number // _LARGE_FOLDER_FILES}/f{number}"
+        if number % _LARGE_FOLDER_FILES == 0:
+            path.parent.mkdir(parents=True)
+        if number % 4:
+            os.mknod(path, stat.S_IFREG | 0o644)
+        else:
+            path.write_text(f"value {number}\n" * 4)
+
+
+def full_node(lab: Lab, count: int) -> Iterator[Row]:
+    """What an operator does with a node that has so many files."""
+    yield Row("fill", partial(_make_tiny_files, lab.node.mountpoint / "files/set", count), is_needed=True)
+    yield Row("restart", lab.node.restart)
+    lab.node.stop()
+    yield Row("start", lab.node.start, is_needed=True)  # it adds all the memory of the daemon
+    yield Row("backup", "aspen backup $WORK/backup.aspen")
+    yield Row("join", lab.join)
+
+
+def kept_files(lab: Lab, count: int) -> Iterator[Row]:
+    """A user has left so many files with writes that were not stored. They are put there directly."""
+    folder = folder_of(lab.node.state) / "0"
+    folder.mkdir(parents=True)
+    for number in range(count):
+        kept = KeptFile.new(0, datetime.now(UTC), b"files/log%d" % number, None)
+        (folder / os.fsdecode(kept.due_name)).write_text("a line\n")
+    yield Row("restart", lab.node.restart, is_needed=True)
+    yield Row("ten idle seconds", "sleep 10")
+    yield Row("status", "aspen status")
 
 
 def _append_with_fsync(path: Path, count: int) -> None:

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
+from tests.support.mount.clients import make_export
 from tools.benchmarks.wide_parts.lab import Lab, Row
 
 _FOLDER_KEYS: Final = 50  # which one transaction writes
@@ -51,6 +52,28 @@ def key_folders(lab: Lab, count: int) -> Iterator[Row]:
     yield Row("appends to one key", appends, is_needed=True)
     yield Row("kv history of that key", "aspen kv history log")
     yield Row("changes of that key", "aspen changes kv/log --diff")
+
+
+def key_releases(lab: Lab, count: int) -> Iterator[Row]:
+    """A deployment has replaced a folder of keys so many times, by renames, while a client has read it."""
+    top = lab.attach(make_export(lab.node))
+    lab.sh("mkdir -p kv/old kv/live; echo 0 > kv/live/version; echo 0 > kv/old/version")
+
+    def deploy() -> None:
+        keys = lab.node.mountpoint / "kv"
+        for number in range(count):
+            (keys / "new").mkdir()
+            (keys / "new/version").write_text(str(number))
+            (keys / "live").rename(keys / f"old/{number}")
+            (keys / "new").rename(keys / "live")
+            (top / "kv/live/version").read_bytes()
+
+    yield Row("deployments", deploy, is_needed=True)
+    yield Row("du", "du -s kv/old")
+    yield Row("du on the client", f"du -s {top}/kv/old")
+    yield Row("changes", "aspen changes")
+    yield Row("restart", lab.node.restart)
+    yield Row("rm -r", "rm -r kv/old")
 
 
 def large_key(lab: Lab, count: int) -> Iterator[Row]:

@@ -27,7 +27,7 @@ def _main_thread_cpu_s(pid: int) -> float:
 
 
 def _cpu_so_far_s(lab: Lab) -> float:
-    keepers = [read_pid(host.state / "keeper.pid") for host in lab.hosts]
+    keepers = [read_pid(host.state / "keeper.pid") for host in lab.hosts if host.lives]
     return time.thread_time() + children_cpu_s() + sum(map(family_cpu_s, keepers))
 
 
@@ -61,7 +61,7 @@ def measure(lab: Lab, row: Row) -> dict[str, Any]:
     """Runs a row, and returns its figures by column. If it fails, they have an `error`."""
     failure = {}
     ended = threading.Event()
-    began_mib = memory_mib(_daemon_of(lab.node))
+    began_mib = memory_mib(_daemon_of(lab.node)) if lab.node.lives else 0
     began_cpu_s = _cpu_so_far_s(lab)
     began_s = time.monotonic()
     with ThreadPoolExecutor(2) as pool:

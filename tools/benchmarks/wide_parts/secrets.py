@@ -29,6 +29,10 @@ def many_secrets(lab: Lab, count: int) -> Iterator[Row]:
     yield Row("10 new secrets", f"for i in $(seq 10); do echo 1 > {folder}/new$i; done")
     yield Row("10 times sed -i", f"for i in $(seq 10); do sed -i s/p/q/ {folder}/s$i; done")
     yield Row("rm of 10", f"rm $(seq -f {folder}/s%g 21 30)")
+    swaps = f"for i in $(seq 10); do echo 1 > {folder}/.s$i.swp; rm {folder}/.s$i.swp; done"
+    yield Row("10 erased swap files", swaps)
+    yield Row("secrets rm --all", "aspen secrets rm --all secret/app/all/s40")
+    yield Row("mv of 10", f"for i in $(seq 41 50); do mv {folder}/s$i {folder}/moved$i; done")
     yield Row("secrets disable", partial(lab.ask, "DELETE", "sys/mounts/secret"))
 
 
@@ -81,6 +85,10 @@ def people(lab: Lab, count: int) -> Iterator[Row]:
     yield Row("identity show", "aspen identity show u1")
     yield Row("access who", "aspen access who secret/team1/db")
     yield Row("secrets allow", "aspen secrets allow u2 secret/team1/db")
+    yield Row("share a new folder", "aspen share files/team --with u1 --write", is_needed=True)
+    yield Row("share list", "aspen share")
+    yield Row("access who of a share", "aspen access who exports/team")
+    yield Row("access show", "aspen access show u1")
     yield Row("list of accessors", partial(lab.ask, "LIST", "auth/token/accessors"))
     yield Row("status", "aspen status")
     yield lab.page("/people")

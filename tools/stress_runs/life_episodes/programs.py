@@ -131,7 +131,8 @@ def sqlite(world: World, rng: random.Random) -> None:
 
         def execute(node: Node, *statements: str) -> list[object]:
             path = node.mountpoint / directory / "db"
-            with contextlib.closing(sqlite3.connect(path, PATIENCE_S, isolation_level=None)) as database:
+            database = sqlite3.connect(path, timeout=PATIENCE_S, isolation_level=None)
+            with contextlib.closing(database):
                 database.execute(f"pragma journal_mode = {journal}")
                 return [row[0] for statement in statements for row in database.execute(statement)]
 
@@ -178,7 +179,7 @@ def push(world: World, rng: random.Random) -> None:
 
 def partition(world: World, rng: random.Random) -> None:
     """A host is cut off while its programs hold locks and go on writing. Another host takes the locks."""
-    world.explain(*ABSENT, r"lock", r"lost", r"session")
+    world.explain(*ABSENT, r"lock", r"lost", r"session", r"writes to \w+/scratch-\S+ were not stored")
     holder, successor = world.pair(rng)
     if world.cluster.leader() is holder and rng.random() < 0.7:
         holder, successor = successor, holder

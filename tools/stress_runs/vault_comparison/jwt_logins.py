@@ -1,4 +1,4 @@
-"""The recipes of docs/logins.md, and then logins, all with the stock `vault` command.
+"""The recipes of docs/single-sign-on.md, and then logins, all with the stock `vault` command.
 
 The issuers are the tests' own on loopback, and curl plays the browser.
 """
@@ -41,7 +41,7 @@ def failures(program: str, server: Server, root: str) -> Iterator[str]:
             for recipe in recipes(plain, private):
                 script = re.sub(r"aspen identity .*", "", recipe).replace("aspen secrets", "vault")
                 if (done := run(script, root)).returncode:
-                    yield f"logins.md: {script.splitlines()[0]}: {done.stderr}"
+                    yield f"single-sign-on.md: {script.splitlines()[0]}: {done.stderr}"
             for mount, role, claims, refused in JOBS:
                 issuer = private if mount == "k8s" else plain
                 login = f"vault write -field=policies auth/{mount}/login role={role} jwt=-"

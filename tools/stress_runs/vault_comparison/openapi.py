@@ -5,9 +5,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.access.core import routes
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.schema import ANY, Fields, RouteMatch
+from aspenfs.features.access.core import routes
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.schema import ANY, Fields, RouteMatch
 from aspenfs.features.secrets.core.kv import engine as kv
 from aspenfs.features.secrets.core.kv import unversioned
 from aspenfs.features.secrets.core.pki import engine as pki

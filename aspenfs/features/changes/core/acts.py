@@ -4,8 +4,8 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from aspenfs.access.core.audit.sentences import NameOf, Record, is_view
-from aspenfs.access.core.audit.steps import joined_acts
+from aspenfs.features.access.core.audit.sentences import NameOf, Record, is_view
+from aspenfs.features.access.core.audit.steps import joined_acts, words_of
 
 # The paths of Vault's API that set rights, logins, engines and the seal. Logins and tokens' own use do not.
 _SETTINGS: Final = re.compile(
@@ -37,10 +37,11 @@ def is_relevant(record: Record) -> bool:
 def acts_in(records: Iterable[Record], name_of: NameOf, *, is_unfolded: bool) -> Iterator[ListedAct]:
     """Yields the acts in no particular order. If `is_unfolded`, each request is one, and has no summary."""
     for act in joined_acts(records, name_of):
-        last = act.records[0]
-        if is_view(last):  # a preview, or the check of a right
-            continue
         if is_unfolded:
             yield from (ListedAct(step, "") for step in act.records if not is_view(step))
-        else:
-            yield ListedAct(last, act.words)
+            continue
+        changes = [record for record in act.reported if not is_view(record)]  # without previews
+        # Scripts select lines by `action`, so an id that the caller has chosen must not join two named acts.
+        yield from (ListedAct(record, words_of([record], name_of)) for record in changes if record.get("act"))
+        if requests := [record for record in changes if not record.get("act")]:
+            yield ListedAct(requests[-1], words_of(requests, name_of))

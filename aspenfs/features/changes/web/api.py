@@ -5,8 +5,8 @@ from typing import Any
 
 from starlette.routing import Route
 
-from aspenfs.access.core.router import AccessCore
-from aspenfs.access.web.token_api import PREFIX, ApiExchange, TokenApi, encode
+from aspenfs.features.access.core.router import AccessCore
+from aspenfs.features.access.web.token_api import PREFIX, ApiExchange, TokenApi, encode
 from aspenfs.features.changes.service.listing import ChangeList
 
 

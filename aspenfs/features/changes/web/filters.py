@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
-from aspenfs.text import from_json_bytes
+from aspenfs.formats.text import from_json_bytes
 
 
 def changed_path(line: Mapping[str, Any]) -> str:

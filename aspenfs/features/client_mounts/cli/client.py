@@ -14,7 +14,7 @@ from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import print_table
 from aspenfs.errors import Reason
 
-_NOTES = ("began", "has_locks", "is_capped", "sealed", "owner")  # only 0.10.0 sends has_locks
+_NOTES = ("began", "is_capped", "sealed", "owner")
 LINE_JSON = '"client", "credentials", "command", "accessor", "ttl_s", "addresses"'
 address_option = click.option(
     "--address",
@@ -107,6 +107,7 @@ def client() -> None:
 @click.pass_obj
 def add(
     settings: GlobalOptions,
+    *,
     export: str,
     name: str,
     ttl_ms: int,
@@ -137,6 +138,7 @@ def add(
 @click.pass_obj
 def rotate(
     settings: GlobalOptions,
+    *,
     name: str,
     overlap_s: int | None,
     ttl_ms: int,

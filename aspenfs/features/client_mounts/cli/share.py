@@ -6,11 +6,11 @@ from typing import Any
 
 import click
 
-from aspenfs.access.cli.requests import follow, prefers_login
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, escape_text, failures, print_json
 from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import print_table
+from aspenfs.features.access.cli.requests import follow, prefers_login
 
 
 @declare(Property.BY_LOGIN)
@@ -42,6 +42,7 @@ With --json: {{"shares": [{{"name", "path", "uid", "gid", "writers", "readers", 
 @click.pass_obj
 def share(
     settings: GlobalOptions,
+    *,
     path: str | None,
     added: tuple[str, ...],
     removed: tuple[str, ...],

@@ -1,6 +1,6 @@
 """The credentials of a client: all that it needs to find a member, to recognise it, and to be admitted.
 
-They are one word (`host/pasted_text.py`), which holds a msgpack array of the fields. It has no key of the
+They are one word (`formats/pasted_text.py`), which holds a msgpack array of the fields. It has no key of the
 cluster, but its token is a secret. A *public line* has neither a token nor a client's name: its client logs
 in. How it does so is never a part of the word, since a pasted word must not name a file or a command.
 """
@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 import msgpack
 
 from aspenfs import errors
-from aspenfs.host import pasted_text
-from aspenfs.text import decode_text
+from aspenfs.formats import pasted_text
+from aspenfs.formats.text import decode_text
 
 PREFIX: Final = "aspenclient1-"
 ADDRESSES_MAX: Final = 16  # a client remembers this many addresses of members

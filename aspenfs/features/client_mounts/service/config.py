@@ -1,9 +1,9 @@
 """The exports and the names of their clients, for `aspen config`."""
 
-from aspenfs.access.core.router import AccessCore
-from aspenfs.features.client_mounts.service.server import ClientServer
+from aspenfs.features.access.core.router import AccessCore
+from aspenfs.features.client_mounts.service.member.server import ClientServer
 from aspenfs.features.resources import Resources
-from aspenfs.host.setting import CLUSTER, Setting, settings_of
+from aspenfs.monitoring.setting import CLUSTER, Setting, settings_of
 
 
 async def cluster_settings(resources: Resources, server: ClientServer) -> list[Setting]:

@@ -5,10 +5,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from aspenfs import errors
-from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.router import AccessCore, CallerCredentials
-from aspenfs.access.service.holders import Holder, resolve
-from aspenfs.access.service.inventory import Held
+from aspenfs.features.access.core.identity.index import IdentityIndex
+from aspenfs.features.access.core.router import AccessCore, CallerCredentials
+from aspenfs.features.access.service.holders import Holder, resolve
+from aspenfs.features.access.service.inventory import Held
 from aspenfs.features.client_mounts.service.registry import Registry
 
 

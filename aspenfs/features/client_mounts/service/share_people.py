@@ -5,21 +5,21 @@ administrators, and the holders of any other policy that allows that path.
 """
 
 import shlex
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import NamedTuple
 
 import trio
 
-from aspenfs.access.core.identity.built_in import ADMINISTRATORS
-from aspenfs.access.core.identity.names import ENTITY, GROUP
-from aspenfs.access.core.identity.rows import IdentitySubject
-from aspenfs.access.core.policies.policy import ROOT_POLICY, Acl, AclPolicy
-from aspenfs.access.core.policies.rules import CAPABILITIES
-from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation
-from aspenfs.access.core.router import AccessCore
-from aspenfs.access.service.holders import Holder
-from aspenfs.access.service.inventory import Held
-from aspenfs.access.service.rights.credentials import all_credentials
+from aspenfs.features.access.core.identity.built_in import ADMINISTRATORS
+from aspenfs.features.access.core.identity.names import ENTITY, GROUP
+from aspenfs.features.access.core.identity.rows import IdentitySubject
+from aspenfs.features.access.core.policies.policy import ROOT_POLICY, Acl, AclPolicy
+from aspenfs.features.access.core.policies.rules import CAPABILITIES
+from aspenfs.features.access.core.request import JSON, CallerIdentity, SecretsOperation
+from aspenfs.features.access.core.router import AccessCore
+from aspenfs.features.access.service.holders import Holder
+from aspenfs.features.access.service.inventory import Held
+from aspenfs.features.access.service.rights.credentials import stored_credentials
 from aspenfs.features.client_mounts.core.export import Export, is_within
 from aspenfs.features.client_mounts.service.registry import Registry, admission_path
 
@@ -77,25 +77,25 @@ async def described(core: AccessCore, shares: Sequence[Export], exports: Sequenc
     if not shares:
         return []
     lines = list[ShareLine]()
-    holders = list[tuple[str, CallerIdentity]]()  # each policy with somebody who has it
+    admitting = _AdmittingPolicies(core, shares)
     async for subject in _people_and_groups(core):
         lines += await _lines(core, subject)
-        holders += ((policy, CallerIdentity(name="")) for policy in subject.policies)
+        await admitting.add(subject.policies, CallerIdentity(name=""))
     administrators = set[str]()
-    async for credential in all_credentials(core, (), ()):
-        identity = credential.subject.identity
-        if credential.gives_token and not identity.person.is_disabled:
+    async for credential in stored_credentials(core):
+        identity = credential.identity
+        if credential.kind != "ssh-key" and not identity.person.is_disabled:  # a key gives no token
             policies = {*identity.policies, *identity.person.policies}
-            holders += ((policy, identity) for policy in policies)
+            await admitting.add(policies, identity)
             if ADMINISTRATORS in policies:
                 administrators.add(credential.holder)
-    admitting = await _admitting_policies(core, holders, shares)
     rows: list[JSON] = []
     for share in shares:
+        await trio.lowlevel.checkpoint()
         [folder] = share.paths
         listed = [line for line in lines if line.name == share.name]
         writers = {line.holder.listed_name for line in listed if line.writes}
-        policies = admitting[share.name] - {line.grant for line in listed}
+        policies = admitting.by_share[share.name] - {line.grant for line in listed}
         others = (export for export in exports if export.name != share.name)
         around = (other for other in others if any(is_within(folder.path, at.path) for at in other.paths))
         rows.append(
@@ -114,24 +114,30 @@ async def described(core: AccessCore, shares: Sequence[Export], exports: Sequenc
     return rows
 
 
-async def _admitting_policies(
-    core: AccessCore, holders: Sequence[tuple[str, CallerIdentity]], shares: Sequence[Export]
-) -> dict[str, set[str]]:
-    """Returns by the name of each share the policies that admit one of their holders to it."""
-    admitting = {share.name: set[str]() for share in shares}
-    tried = set[object]()
-    for policy, holder in holders:
-        await trio.lowlevel.checkpoint()
-        has_templates = any("{{" in rule.path for rule in await core.opened().policies.rules_of(policy))
-        variant = (policy, holder.entity, holder.person.values) if has_templates else policy
-        if variant in tried:
-            continue
-        tried.add(variant)
-        acl = await _acl_of(core, policy, holder)
-        for share in shares:
-            if _admits(acl, share):
-                admitting[share.name].add(policy)
-    return admitting
+class _AdmittingPolicies:
+    """Collects the policies that admit one of their holders to each share."""
+
+    def __init__(self, core: AccessCore, shares: Sequence[Export]) -> None:
+        self._core = core
+        self._shares = shares
+        self.by_share = {share.name: set[str]() for share in shares}
+        self._alike_for_all = set[str]()  # the tried policies without templates
+        self._tried_for = set[object]()  # the other tried policies, each with the values of a holder
+
+    async def add(self, policies: Iterable[str], holder: CallerIdentity) -> None:
+        for policy in policies:
+            variant = policy, holder.entity, holder.person.values
+            if policy in self._alike_for_all or variant in self._tried_for:
+                continue
+            await trio.lowlevel.checkpoint()
+            if any("{{" in rule.path for rule in await self._core.opened().policies.rules_of(policy)):
+                self._tried_for.add(variant)
+            else:
+                self._alike_for_all.add(policy)
+            acl = await _acl_of(self._core, policy, holder)
+            for share in self._shares:
+                if _admits(acl, share):
+                    self.by_share[share.name].add(policy)
 
 
 async def shared_folders(registry: Registry) -> dict[str, str]:

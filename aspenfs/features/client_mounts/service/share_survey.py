@@ -14,8 +14,8 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import ExportPath
-from aspenfs.features.client_mounts.service.handlers.share_modes import is_private
-from aspenfs.features.client_mounts.service.permissions import READ, SEARCH, WRITE, ExportUser
+from aspenfs.features.client_mounts.service.member.handlers.share_modes import is_private
+from aspenfs.features.client_mounts.service.member.permissions import READ, SEARCH, WRITE, ExportUser
 from aspenfs.vfs.tree import Attr, Tree
 
 _PAGE_NAMES: Final = 64

@@ -19,21 +19,21 @@ from functools import partial
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.audit.acts import administering
-from aspenfs.access.core.decision import decide
-from aspenfs.access.core.identity.names import ENTITY, GROUP, NAME_BYTES_MAX
-from aspenfs.access.core.identity.rows import IdentitySubject
-from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation
-from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
-from aspenfs.access.service.acting import acting_subject
-from aspenfs.access.service.holders import resolve
 from aspenfs.errors import Reason
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.audit.acts import administering
+from aspenfs.features.access.core.decision import decide
+from aspenfs.features.access.core.identity.names import ENTITY, GROUP, NAME_BYTES_MAX
+from aspenfs.features.access.core.identity.rows import IdentitySubject
+from aspenfs.features.access.core.request import JSON, CallerIdentity, SecretsOperation
+from aspenfs.features.access.core.router import AccessCore, Authorizer, CallerCredentials
+from aspenfs.features.access.service.acting import acting_subject
+from aspenfs.features.access.service.holders import resolve
 from aspenfs.features.client_mounts.core.export import Export, ExportPath, check_name, check_paths
 from aspenfs.features.client_mounts.service import share_people
-from aspenfs.features.client_mounts.service.permissions import ExportUser
+from aspenfs.features.client_mounts.service.member.permissions import ExportUser
+from aspenfs.features.client_mounts.service.member.server import ClientServer
 from aspenfs.features.client_mounts.service.registry import StoredExport, admission_path
-from aspenfs.features.client_mounts.service.server import ClientServer
 from aspenfs.features.client_mounts.service.share_survey import check_contents
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.retry import Retry
@@ -160,12 +160,15 @@ class _ShareRequest:
         for person in people:
             await self._grant(person, disallow=[path])
         for person in people:  # only now, since a group of theirs may have been among the others
-            if await self._may(
-                person, SecretsOperation.UPDATE if self._writes else SecretsOperation.READ, path
-            ):
+            kept = []
+            if not self._writes and await self._may(person, SecretsOperation.READ, path):
+                kept.append("read")
+            if await self._may(person, SecretsOperation.UPDATE, path):
+                kept.append("write")
+            if kept:
                 self._notes.append(
-                    f"{person.listed_name} can still {verb} it, through a group or a policy: "
-                    f"`aspen access check {person.listed_name} {verb} {path}` shows which"
+                    f"{person.listed_name} can still {' and '.join(kept)} it, through a group or a policy: "
+                    f"`aspen access check {person.listed_name} {kept[-1]} {path}` shows which"
                 )
         return await self._result([share])
 
@@ -252,6 +255,7 @@ class _ShareRequest:
             if not fields.boolean(self._params, "force"):
                 await check_contents(self._files.tree, folder, top, owners, writes=self._writes)
         store = self._server.resources.store
+        # COMPAT(0.11.0): it would let a share's readers write.
         await store.require_level(levels.SHARES)
         await self._server.port.listen()
         owners = _owners_for(top or await self._make(folder))

@@ -82,7 +82,7 @@ class Answer:
 
 
 class ClientOutage(Protocol):
-    """`service/outage_reads.py` implements it."""
+    """`client/outage_reads.py` implements it."""
 
     @property
     def serves_copy(self) -> bool: ...

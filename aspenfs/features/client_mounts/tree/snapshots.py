@@ -5,6 +5,7 @@ import stat
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, timezone
+from typing import override
 
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import SNAPSHOTS_PATH
@@ -12,7 +13,7 @@ from aspenfs.features.client_mounts.tree.inodes import ROOT
 from aspenfs.features.client_mounts.tree.remote import RemoteExport
 from aspenfs.features.client_mounts.tree.tree import RemoteTree
 from aspenfs.features.snapshots.api import LATEST_MOMENT
-from aspenfs.host.times import parse_time_ns
+from aspenfs.formats.times import parse_time_ns
 from aspenfs.vfs.tree import Attr
 
 
@@ -40,9 +41,11 @@ class RemoteSnapshots(RemoteTree):
 
     _subtree: Sequence[bytes] = ()
 
+    @override
     def show_subtree(self, subtree: Sequence[bytes]) -> None:
         self._subtree = subtree
 
+    @override
     async def top_of(self, ino: int) -> Attr:
         top = await self.lookup(ROOT, SNAPSHOTS_PATH.names[0])
         if self._subtree:
@@ -65,6 +68,7 @@ class RemoteSnapshots(RemoteTree):
     def _leads_to_subtree(self, ino: int) -> bool:
         return bool(self._subtree) and self._is_top(ino)
 
+    @override
     async def lookup(self, parent: int, name: bytes) -> Attr:
         if self._is_top(parent):
             name = _without_zone(self._remote, name)
@@ -76,6 +80,7 @@ class RemoteSnapshots(RemoteTree):
                     raise errors.NotFound(name)
         return attr
 
+    @override
     async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
         if not self._leads_to_subtree(ino):
             return await super().lookup_all(ino, names)

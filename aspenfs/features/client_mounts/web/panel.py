@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import Authorizer
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import Authorizer
+from aspenfs.features.client_mounts.service.member.server import ClientServer
 from aspenfs.features.client_mounts.service.rpc import SESSIONS, ask_all
-from aspenfs.features.client_mounts.service.server import ClientServer
 from aspenfs.features.site.api import Visit
 
 PATH: Final = "sys/clients"

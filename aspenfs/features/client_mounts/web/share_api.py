@@ -4,10 +4,10 @@ from functools import partial
 
 from starlette.routing import Route
 
-from aspenfs.access.core.router import AccessCore
-from aspenfs.access.web.token_api import PREFIX, ApiExchange, TokenApi, encode
+from aspenfs.features.access.core.router import AccessCore
+from aspenfs.features.access.web.token_api import PREFIX, ApiExchange, TokenApi, encode
 from aspenfs.features.client_mounts.service import shares
-from aspenfs.features.client_mounts.service.server import ClientServer
+from aspenfs.features.client_mounts.service.member.server import ClientServer
 
 
 def routes(server: ClientServer) -> list[Route]:

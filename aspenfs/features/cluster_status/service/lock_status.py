@@ -5,7 +5,7 @@ from typing import Any
 
 from aspenfs.file_locks.delegations import is_delegation
 from aspenfs.file_locks.manager import Locks
-from aspenfs.host.display import utc
+from aspenfs.formats.display import utc
 from aspenfs.vfs.inodes import INO_BITS
 from aspenfs.vfs.locks.table import END_MAX, Lock, Table
 

@@ -1,12 +1,12 @@
 """The endless file cluster/stream: every event since it was opened, as one line of JSON each."""
 
 import json
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from aspenfs import errors
-from aspenfs.events.core.envelope import StreamPosition
-from aspenfs.events.core.selection import EventSelection
-from aspenfs.events.core.stream import EventStream
+from aspenfs.features.events.core.envelope import StreamPosition
+from aspenfs.features.events.core.selection import EventSelection
+from aspenfs.features.events.core.stream import EventStream
 from aspenfs.vfs.tree import OpenFile
 
 WATCHERS_MAX: Final = 256  # on one node; each holds one page of events at most
@@ -39,9 +39,11 @@ class _StreamFile(OpenFile):
         self._position = position
         self._lines = bytearray(lines)
 
+    @override
     def describe_privately(self) -> StreamRecord:
         return StreamRecord(self._position, bytes(self._lines))
 
+    @override
     async def prepare_read(self) -> bool:
         """Fetches the next events if no line is buffered. Returns whether there is something to read."""
         while not self._lines:
@@ -55,12 +57,15 @@ class _StreamFile(OpenFile):
             self._lines += "".join(json.dumps(event.envelope()) + "\n" for event in page.events).encode()
         return True
 
+    @override
     async def wait_readable(self) -> None:
         while not await self.prepare_read():
             await self._stream.wait(self._position)
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         return self._lines.take_bytes(min(size, len(self._lines)))
 
+    @override
     async def release(self) -> None:
         self._stream.leave()

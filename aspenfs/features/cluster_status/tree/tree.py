@@ -21,11 +21,11 @@ import json
 import os
 import stat
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, override
 
 from aspenfs import errors
-from aspenfs.events.core.stream import EventStream
 from aspenfs.features.cluster_status.tree.stream_file import StreamRecord, open_stream, reopen_stream
+from aspenfs.features.events.core.stream import EventStream
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.records import decode
 from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr, Tree
@@ -204,6 +204,7 @@ class ClusterTree(Tree):
 
     def __init__(
         self,
+        *,
         status: Callable[[], Status],
         time_ns: Callable[[], int],
         uid: int = 0,
@@ -244,9 +245,11 @@ class ClusterTree(Tree):
     def _child_of(self, ino: int) -> Subdirectory | None:
         return self._child if ino >= SUBDIRECTORY else None
 
+    @override
     def timeouts_of(self, ino: int) -> tuple[float, float] | None:
         return (0.0, 0.0) if ino > SUBDIRECTORY else None
 
+    @override
     def parent_of(self, ino: int) -> int:
         return ROOT
 
@@ -256,6 +259,7 @@ class ClusterTree(Tree):
             raise errors.NotFound(STREAM)
         return self._stream
 
+    @override
     async def lookup(self, parent: int, name: bytes) -> Attr:
         if parent == SUBDIRECTORY and self._child is not None:
             return await self._child.lookup(name)
@@ -269,6 +273,7 @@ class ClusterTree(Tree):
             raise errors.NotFound(name)
         return await self.getattr(ROOT + 1 + _NAMES.index(name))
 
+    @override
     async def getattr(self, ino: int) -> Attr:
         if child := self._child_of(ino):
             return child.getattr(ino)
@@ -306,6 +311,7 @@ class ClusterTree(Tree):
             return {"metrics": self._metrics()}
         return {"locks": self.locks()} if name == LOCKS else self.status()
 
+    @override
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         if child := self._child_of(ino):
             return child.open(ino, flags, caller)
@@ -321,10 +327,12 @@ class ClusterTree(Tree):
             await self._fetch_locks()
         return ClusterFile(self, ino, self.made(ino, anew=True).content)
 
+    @override
     async def prepare_listing(self, ino: int) -> None:
         if child := self._child_of(ino):
             await child.refresh()
 
+    @override
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
         if ino == SUBDIRECTORY and self._child is not None:
             return self._child.names(), None
@@ -332,22 +340,27 @@ class ClusterTree(Tree):
             raise errors.NotADirectory(ino)
         return _NAMES, None
 
+    @override
     def listing_version(self, ino: int) -> int | None:
         return 0 if ino == ROOT else None
 
+    @override
     def forgotten(self, ino: int) -> None:
         if child := self._child_of(ino):
             child.forgotten(ino)
 
     # --- takeover; an open stream is lost ---
 
+    @override
     def describe(self, ino: int) -> Any:
         return child.describe(ino) if (child := self._child_of(ino)) else None
 
+    @override
     def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
         if self._child is not None:
             self._child.adopt(described, last_ino)
 
+    @override
     def reopen(self, ino: int, description: Any) -> OpenFile:
         if child := self._child_of(ino):
             return child.reopen(ino, description)
@@ -362,17 +375,21 @@ class ClusterTree(Tree):
             raise errors.ReadOnly("read-only tree")
         return child
 
+    @override
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, caller: Caller
     ) -> tuple[Attr, OpenFile]:
         return self._writable(parent).create(name, flags, caller)
 
+    @override
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
         return self._writable(ino).setattr(ino, wanted, caller)
 
+    @override
     async def unlink_by(self, parent: int, name: bytes, caller: Caller | None) -> None:
         await self._writable(parent).unlink(name, caller)
 
+    @override
     async def rename(
         self,
         parent: int,
@@ -400,12 +417,15 @@ class ClusterFile(OpenFile):
         self._content = content
         self._ended = ended  # it was read to its end
 
+    @override
     def generated_content(self) -> bytes:
         return self._content
 
+    @override
     def describe(self) -> ClusterFileRecord:
         return ClusterFileRecord(self._content, self._ended)
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         if offset >= len(self._content) or (self._ended and not offset):
             current = self._tree.made(self._node).content

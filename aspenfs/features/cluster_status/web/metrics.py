@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 from starlette.routing import BaseRoute, Route
 
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import AccessCore
-from aspenfs.access.web.token_api import PREFIX, ApiExchange, TokenApi
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import AccessCore
+from aspenfs.features.access.web.token_api import PREFIX, ApiExchange, TokenApi
 from aspenfs.web.metrics_endpoint import CONTENT_TYPE
 
 

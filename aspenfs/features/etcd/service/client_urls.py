@@ -16,9 +16,9 @@ from urllib.parse import urlsplit
 
 import trio
 
-from aspenfs.access.service.rights.open_ports import ETCD_URLS
+from aspenfs.features.access.service.rights.open_ports import ETCD_URLS
+from aspenfs.host.loop.periodic import repeat
 from aspenfs.host.loopback import is_loopback
-from aspenfs.host.periodic import repeat
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import delete, prefix_end, put
 

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from ipaddress import ip_address
 from typing import Final
 
-from aspenfs.access.core.logins.failed_logins import source_of
-from aspenfs.access.core.request import CallerIdentity
+from aspenfs.features.access.core.logins.failed_logins import source_of
+from aspenfs.features.access.core.request import CallerIdentity
 
 HOST_CONNECTIONS_MAX: Final = 512  # of one other host
 _ANONYMOUS_SHARE: Final = 8  # one in so many connections may be anonymous

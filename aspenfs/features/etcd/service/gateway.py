@@ -25,7 +25,7 @@ from aspenfs.features.etcd.service.api import (
 )
 from aspenfs.features.etcd.service.callers import EtcdCaller
 from aspenfs.features.etcd.service.clients import EtcdClient
-from aspenfs.host import serving
+from aspenfs.monitoring import serving
 
 _BODY_BYTES_MAX: Final = 2 * REQUEST_BYTES_MAX  # base64 and names make JSON larger
 _HTTP_STATUS: Final = {

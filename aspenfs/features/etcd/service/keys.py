@@ -24,7 +24,7 @@ from aspenfs.features.etcd.core.requests import KEY, LEASE, VALUE, Row, key_valu
 from aspenfs.features.etcd.core.status import EtcdError, StatusCode, invalid, unimplemented
 from aspenfs.features.etcd.service.daemon_link import DaemonLink
 from aspenfs.limits import KEY_BYTES_MAX, MIB, TXN_ATTEMPTS_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
-from aspenfs.state_machine.swap_files import is_swap_file
+from aspenfs.state_machine.key_files.swap_files import is_swap_file
 
 RESPONSE_BYTES_MAX: Final = 256 * MIB  # of the rows that one request collects
 _CHOSEN_KEYS_MAX: Final = 512  # each takes a request to the daemon

@@ -17,13 +17,14 @@ from aspenfs.features.etcd.service import client_urls
 from aspenfs.features.etcd.service.writers import EtcdWriters
 from aspenfs.features.kv.api import KeyChanges, key_range, kv_commands
 from aspenfs.features.resources import Resources
-from aspenfs.histogram import Histogram
-from aspenfs.host.entrances import EntranceRequest, Requester
 from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS
-from aspenfs.state_machine import deletions, history, leases, ranges
+from aspenfs.monitoring.entrances import EntranceRequest, Requester
+from aspenfs.monitoring.histogram import Histogram
+from aspenfs.state_machine import leases, ranges
+from aspenfs.state_machine.history import deletions, history
+from aspenfs.state_machine.key_files.swap_files import is_swap_file
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import REVISION
-from aspenfs.state_machine.swap_files import is_swap_file
 from aspenfs.state_machine.types import Event, Record
 
 _PRIVATE: Final = 0o600

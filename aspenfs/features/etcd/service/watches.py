@@ -5,7 +5,7 @@ read what was queued, so a slow client costs bounded memory and misses nothing.
 
 A client resumes a watch at the last revision that it was sent. So no report of progress is below an earlier
 response. Only a watch with `progress_notify` gets such reports unasked; any other resumes past automatic
-compactions by `state_machine/deletions.py`.
+compactions by `state_machine/history/deletions.py`.
 """
 
 import asyncio

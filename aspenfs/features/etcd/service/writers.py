@@ -7,11 +7,11 @@ holder is looked up. So a request cannot claim to be another writer.
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from aspenfs.access.core.request import CallerIdentity
-from aspenfs.access.core.writers import token_writer
 from aspenfs.control.command import Call, Command
+from aspenfs.features.access.core.request import CallerIdentity
+from aspenfs.features.access.core.writers import token_writer
 from aspenfs.lru import Lru
-from aspenfs.state_machine.attribution import Writer, WritingAs
+from aspenfs.state_machine.history.attribution import Writer, WritingAs
 
 _WITHOUT_LOGIN: Final = Writer(person="an etcd client")  # of an address that checks no credentials
 _TOKENS_KEPT: Final = 8192  # far more than are checked between one request's check and its write

@@ -11,7 +11,7 @@ from aspenfs.client.connection import ControlClient, ControlResponse
 from aspenfs.console.mount_paths import path_in_cluster
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, failures
-from aspenfs.text import json_bytes
+from aspenfs.formats.text import json_bytes
 
 PATHS_HELP: Final = "A path must be in this host's mount, or begin with files/."
 _IN_CLUSTER: Final = re.compile("(files|#[0-9]+)(/|$)")

@@ -15,7 +15,6 @@ from typing import Final
 
 from aspenfs.chunks.core.extents import Extent
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
-from aspenfs.features.check import ChunksOf, Problem
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.delegations import grants, ids
 from aspenfs.features.files.core.layout import Inode, dirent_key, inode_key, orphan_key
@@ -25,6 +24,7 @@ from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.speculative import writers
 from aspenfs.state_machine.state import Scannable
 from aspenfs.state_machine.types import Operation, Record, add, delete, merge, patch, prefix_end, put
+from aspenfs.stored.check import ChunksOf, Problem
 
 LOST_AND_FOUND = b"lost+found"
 DIRECTORY: Final = stat.S_IFDIR >> 12

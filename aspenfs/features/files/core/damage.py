@@ -11,7 +11,8 @@ from typing import Final, NamedTuple
 from aspenfs.errors import Corrupt
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.check import DIRECTORY
-from aspenfs.state_machine import keys, snapshots, spared
+from aspenfs.state_machine import keys
+from aspenfs.state_machine.history import snapshots, spared
 from aspenfs.state_machine.keys import KEYS, pack_u64
 from aspenfs.state_machine.state import Scannable
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Record, prefix_end

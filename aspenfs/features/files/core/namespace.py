@@ -491,6 +491,7 @@ class Namespace:
             self.deleting.discard(change.deleting)
 
     async def _apply_guarded(self, change: Transaction) -> bool:
+        """Like `Volume.guarded_txn`, but a failure waits for reclaims even if no lock guards the call."""
         is_applied = await change.apply(self.volume, LOCK_CHECK.get()())
         if not is_applied:
             await self.volume.fences.wait_for_reclaims()

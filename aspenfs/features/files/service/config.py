@@ -8,8 +8,8 @@ from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.core.trash.exemptions import exempt_paths
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.file_locks.timeout import lock_timeout_ms
-from aspenfs.host.setting import CLUSTER, DEFAULT, Setting
 from aspenfs.limits import SESSION_TTL_MS
+from aspenfs.monitoring.setting import CLUSTER, DEFAULT, Setting
 
 
 async def cluster_settings(tree: FilesTree) -> list[Setting]:

@@ -7,15 +7,15 @@ from typing import Any, Final
 
 import trio
 
-from aspenfs.events.core.decoder import EventDecoder
-from aspenfs.events.core.envelope import StreamEvent, subject_of
-from aspenfs.events.service.name_index import NameIndex
+from aspenfs.features.events.core.decoder import EventDecoder
+from aspenfs.features.events.core.envelope import StreamEvent, subject_of
+from aspenfs.features.events.service.name_index import NameIndex
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.layout import DIRENT_PREFIX, EXTENT_PREFIX, INODE_PREFIX, XATTR_PREFIX, Inode
+from aspenfs.formats.text import json_bytes
 from aspenfs.state_machine.journal import JournalEntry
 from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.store import Store
-from aspenfs.text import json_bytes
 
 _KINDS: Final = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink"}
 _PATH_BYTES_MAX: Final = 16 * 1024  # four times PATH_MAX; a longer path is cut

@@ -13,13 +13,13 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster_time import run_deletions
 from aspenfs.features.files.core.orphans import BATCH
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.features.resources import Resources
-from aspenfs.host import recurring
-from aspenfs.host.periodic import TRANSIENT_ERRORS
-from aspenfs.host.shared_timer import poll
+from aspenfs.host.loop import recurring
+from aspenfs.host.loop.periodic import TRANSIENT_ERRORS
+from aspenfs.host.loop.shared_timer import poll
+from aspenfs.state_machine.clocks.cluster_time import run_deletions
 
 log = logging.getLogger(__name__)
 

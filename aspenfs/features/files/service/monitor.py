@@ -9,8 +9,8 @@ from aspenfs import errors
 from aspenfs.features.files.core.directory_paths import DirectoryPaths, find_directory, path_text
 from aspenfs.features.files.core.quotas import rows as quota_rows
 from aspenfs.features.files.tree.tree import FilesTree
-from aspenfs.host import conditions
-from aspenfs.host.problem import ClusterProblem
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.problem import ClusterProblem
 from aspenfs.vfs.tasks import Tasks
 
 _FULL_PERCENT: Final = 90  # a write that does not fit is refused whole, so the usage rarely reaches 100%

@@ -6,10 +6,10 @@ It reads the live and the kept rows of each name, and so none of the moments the
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
-from aspenfs.editor_names import is_scratch_of
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.trash.exemptions import exempt_paths
-from aspenfs.state_machine.snapshots import kept_bound, kept_span, split_kept_key
+from aspenfs.formats.editor_names import is_scratch_of
+from aspenfs.state_machine.history.snapshots import kept_bound, kept_span, split_kept_key
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Record, prefix_end
 

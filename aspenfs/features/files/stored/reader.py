@@ -4,7 +4,7 @@ import os
 import stat
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, override
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
@@ -16,7 +16,7 @@ from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.core.writer import FileWriter
 from aspenfs.features.files.tree.inode_stats import to_attr
 from aspenfs.features.files.tree.open_files import OpenInode
-from aspenfs.state_machine.as_of import PAGE_ROWS, AsOf, Span
+from aspenfs.state_machine.history.as_of import PAGE_ROWS, AsOf, Span
 from aspenfs.state_machine.types import prefix_end
 from aspenfs.stored.hidden_attributes import HIDDEN_XATTR, HiddenAttributes
 from aspenfs.stored.nodes import Node
@@ -142,6 +142,7 @@ class FileNode(Node):
         return layout.unpack_inode(self._row)
 
     @property
+    @override
     def attr(self) -> Attr:  # type: ignore[override]  # only a node sets its own attributes
         inode = self.inode
         attr = to_attr(self.ino, inode)
@@ -149,33 +150,44 @@ class FileNode(Node):
             return attr._replace(mode=inode.mode & ~SET_IDS, rdev=0)
         return attr
 
+    @override
     async def find(self, name: bytes, caller: Caller | None) -> Node:
         if not (ino := self.files.child(self.ino, name)):
             check_name_length(name)
             raise errors.NotFound(name)
         return FileNode(self.files, ino)
 
-    def list_names(self, behind: Span | None, limit: int) -> tuple[Sequence[bytes], Any]:
-        span = behind or span_of(layout.dirent_key(self.ino, b""))
+    @override
+    def list_names(self, behind: Span | bytes | None, limit: int) -> tuple[Sequence[bytes], Any]:
+        """As in the live tree, `behind` may also be the name after which the listing begins."""
+        span = span_of(layout.dirent_key(self.ino, b""))
+        if isinstance(behind, bytes):
+            span = layout.dirent_key(self.ino, behind) + b"\0", span[1]
+        elif behind is not None:
+            span = behind
         rows, rest = self.files.rows.page(span, limit)
         if len(rows) > limit:
             rest = rows[limit][0], span[1]
         return [key[11:] for key, _ in rows[:limit]], rest
 
+    @override
     async def open(self, caller: Caller | None) -> OpenFile:
         if not self._is_whole:
             await self.files.check_whole(self.ino, self.inode)
             self._is_whole = True
         return OldFile(self.files, self.ino, self.inode.size)
 
+    @override
     async def readlink(self) -> bytes:
         return self.files.target(self.ino)
 
+    @override
     def xattrs(self) -> Mapping[bytes, bytes]:
         xattrs = self.files.xattrs(self.ino, self.inode)
         xattrs.pop(CAPABILITY, None)
         return xattrs
 
+    @override
     def xattr(self, name: bytes) -> bytes | None:
         if name != HIDDEN_XATTR:
             return super().xattr(name)
@@ -190,9 +202,11 @@ class OldFile(OpenFile):
         self._ino = ino
         self._size = size
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         return await self._files.read(self._ino, offset, size, self._size)
 
+    @override
     async def seek(self, offset: int, whence: int) -> int:
         ranges = self._files.ranges
         ino = self._ino
@@ -203,6 +217,7 @@ class OldFile(OpenFile):
             return data_offset
         raise errors.NoDevice(f"inode {ino} has no data after offset {offset}")
 
+    @override
     async def copy(
         self, offset: int, target: OpenFile, target_offset: int, length: int, unprivileged: bool
     ) -> int:

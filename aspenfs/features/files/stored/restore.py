@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout, units
@@ -270,6 +270,7 @@ class FilesRestore(_Pass):
                 "restore that, or put the part elsewhere with --to"
             )
 
+    @override
     async def _restore_unit(
         self, old_parent: int, old_name: bytes, parent: int, member: _Member
     ) -> list[bytes]:

@@ -19,8 +19,8 @@ import msgpack
 from aspenfs import errors
 from aspenfs.features.files.core import layout
 from aspenfs.host.local_user import LocalUser, MountView, Ownership
-from aspenfs.state_machine.as_of import AsOf
-from aspenfs.state_machine.snapshots import LAST_RIGHTS, kept_span
+from aspenfs.state_machine.history.as_of import AsOf
+from aspenfs.state_machine.history.snapshots import LAST_RIGHTS, kept_span
 from aspenfs.state_machine.types import RowLookup
 from aspenfs.vfs import acl
 from aspenfs.vfs.permissions import groups_of

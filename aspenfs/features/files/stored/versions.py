@@ -4,7 +4,7 @@ It differs from a snapshot's file in two ways. Fewer users may open it (`version
 may be forgotten at any time, after which it gives ENODATA.
 """
 
-from typing import Final
+from typing import Final, override
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
@@ -13,8 +13,8 @@ from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.stored.reader import FileNode, OldFile, OldFiles
 from aspenfs.features.files.stored.version_rights import Name, VersionRights
 from aspenfs.host.local_user import MountView
-from aspenfs.state_machine.as_of import AsOf
-from aspenfs.state_machine.snapshots import FORGOTTEN, KEPT_AT, kept_key, list_key, unpack_list
+from aspenfs.state_machine.history.as_of import AsOf
+from aspenfs.state_machine.history.snapshots import FORGOTTEN, KEPT_AT, kept_key, list_key, unpack_list
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import prefix_end
 from aspenfs.stored.nodes import Node
@@ -52,9 +52,11 @@ class Versions(OldFiles):
         super().__init__(rows, live)
         self.rights = VersionRights(rows, view)
 
+    @override
     async def root(self) -> Node:
         return await self.node(layout.ROOT)
 
+    @override
     async def node(self, key: int) -> Node:
         return _VersionNode(self, key, None)
 
@@ -69,12 +71,14 @@ class _VersionNode(FileNode):
         self._name = name
         self._whole_at: int | None = None  # the revision of the last forgetting that it has survived
 
+    @override
     async def find(self, name: bytes, caller: Caller | None) -> Node:
         if not (ino := self.files.child(self.ino, name)):
             check_name_length(name)
             raise errors.NotFound(name)
         return _VersionNode(self.files, ino, Name(self.ino, name))
 
+    @override
     async def open(self, caller: Caller | None) -> OpenFile:
         if caller is not None:
             self.files.rights.check(caller, self.ino, self._name)
@@ -100,18 +104,21 @@ class _VersionFile(OldFile):
         super().__init__(node.files, node.ino, node.inode.size)
         self._check = node.check_remembered
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         try:
             return await super().read(offset, size)
         finally:
             await self._check()
 
+    @override
     async def seek(self, offset: int, whence: int) -> int:
         try:
             return await super().seek(offset, whence)
         finally:
             await self._check()
 
+    @override
     async def copy(
         self, offset: int, target: OpenFile, target_offset: int, length: int, unprivileged: bool
     ) -> int:

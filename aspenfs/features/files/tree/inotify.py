@@ -2,7 +2,7 @@
 
 import stat
 from collections.abc import AsyncIterator, Container, Iterable, Iterator, Sequence
-from typing import Final
+from typing import Final, override
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
@@ -23,6 +23,7 @@ class FileChanges(ChangeSource):
         self._store = files.store
         self._names: Lru[int, bytes] = Lru(_NAMES_MAX)
 
+    @override
     async def entry(self, ino: int, name: bytes) -> Entry | None:
         return self._named(self._store.get(layout.dirent_key(ino, name))) if name else self._current(ino)
 
@@ -52,16 +53,19 @@ class FileChanges(ChangeSource):
             yield page
             after = page[-1].name
 
+    @override
     async def names(self, ino: int) -> AsyncIterator[Sequence[bytes]]:
         for page in self._pages(ino):
             yield [name for name, _, _ in page]
 
+    @override
     def is_directory(self, ino: int) -> bool:
         try:
             return stat.S_ISDIR(self._files.stats.current(ino).mode)
         except errors.AspenError:
             return False
 
+    @override
     def path_of(self, ino: int) -> Sequence[bytes]:
         path = []
         while ino != layout.ROOT:
@@ -76,12 +80,15 @@ class FileChanges(ChangeSource):
             ino = parent
         return path[::-1]
 
+    @override
     def shared_name(self, ino: int, name: bytes) -> bytes:
         return b"%d" % (self._child(ino, name) if name else ino)
 
+    @override
     def opening(self) -> Iterable[int]:
         return (ino for ino, _ in self._files.writers)
 
+    @override
     def changes(self, revision: int, event: Event, watched: Container[int]) -> Iterator[Change]:
         key, record, previous = event
         kind = key[:3]

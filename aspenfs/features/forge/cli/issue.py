@@ -43,7 +43,11 @@ def create(tracker: TrackerClient, /, text: str | None, **given: Any) -> None:
 @click.option("--label", metavar="NAME", help="List only items with this label.")
 @click.option("--assignee", metavar="USER", help="List only items assigned to USER; @me is you.")
 @click.option("--author", metavar="USER", help="List only items opened by USER; @me is you.")
-@click.option("--search", metavar="WORDS", help="List only items with these title words, or this number.")
+@click.option(
+    "--search",
+    metavar="WORDS",
+    help="List only items with these words in their title or description, or with this number.",
+)
 @click.option("--before", type=NUMBER, metavar="N", help="List only items numbered below N, for paging.")
 @click.option(
     "--limit", type=NUMBER, metavar="N", default=50, show_default=True, help="List at most N items."

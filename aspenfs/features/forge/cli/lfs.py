@@ -17,7 +17,7 @@ from aspenfs.console.output import Failure
 from aspenfs.features.forge.cli.git import git_variables, run_git
 from aspenfs.features.forge.core.lfs import copying, pointers
 from aspenfs.features.forge.core.lfs.pointers import Pointer
-from aspenfs.host.paths import scratch_directory
+from aspenfs.host.state_directory.paths import scratch_directory
 
 
 def copy_objects(

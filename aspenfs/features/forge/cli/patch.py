@@ -22,8 +22,8 @@ from aspenfs.features.forge.cli.client import (
 )
 from aspenfs.features.forge.cli.current_branch import current_branch
 from aspenfs.features.forge.cli.issue import COMMON, patch_facts
+from aspenfs.formats.text import json_bytes
 from aspenfs.limits import GIT_OUTPUT_BYTES_MAX
-from aspenfs.text import json_bytes
 
 _head = click.option("--head", metavar="COMMIT", help="Do nothing unless this is still the patch's head.")
 _into = click.option("--into", metavar="BRANCH", help="Do nothing unless this is still the patch's target.")

@@ -14,7 +14,7 @@ from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import EXIT_CODES_HELP, Failure
 from aspenfs.console.properties import Property, declare
 from aspenfs.features.forge.cli.forge import ask
-from aspenfs.host import installed
+from aspenfs.host.installation import installed
 
 _PACKAGE_PYTHON: Final = "/usr/lib/aspenfs/current/bin/python"  # a build's own path ends at the next upgrade
 _PLAIN: Final = re.compile(r"[\w/.+:@-]+")  # needs no quotes, for sshd or for a shell

@@ -5,12 +5,12 @@ from collections.abc import Sequence
 
 import click
 
-from aspenfs.access.cli.requests import ask, unless_unavailable
-from aspenfs.access.core.fields import duration_s, show_duration
 from aspenfs.console.amounts import plain_duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, failures, format_duration, print_json
 from aspenfs.console.properties import Property, declare
+from aspenfs.features.access.cli.requests import ask, unless_unavailable
+from aspenfs.features.access.core.fields import duration_s, show_duration
 from aspenfs.features.forge.core.named_token import HOLDER, HOLDER_RULE, NamedToken
 
 

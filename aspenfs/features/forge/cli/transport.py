@@ -5,10 +5,10 @@ from binascii import a2b_base64
 from copy import copy
 from typing import Any
 
-from aspenfs.access.cli.requests import login_in_use, post
 from aspenfs.client.connection import ControlResponse
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import failures
+from aspenfs.features.access.cli.requests import login_in_use, post
 
 
 def _for_users(settings: GlobalOptions) -> GlobalOptions:

@@ -3,10 +3,10 @@
 from collections.abc import Iterable
 from contextlib import AbstractContextManager
 
-from aspenfs.access.core.audit.acts import by_process, recorded
-from aspenfs.access.core.audit.names import ACTIVITY
-from aspenfs.access.core.decision import Act, Decision
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.access.core.audit.acts import by_process, recorded
+from aspenfs.features.access.core.audit.names import ACTIVITY
+from aspenfs.features.access.core.decision import Act, Decision
+from aspenfs.features.access.core.request import SecretsOperation
 from aspenfs.features.forge.core.names import printable_ref
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.scopes import PATH

@@ -1,9 +1,21 @@
-"""Says which group a role admits whose `@NAME` both a Unix group and a group of people have."""
+"""Says which group a role's `@NAME` admits, also where a Unix group and a group of people have that name."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
-from aspenfs.access.core.identity.former_names import FormerNames, OwnedName, unix_form
+from aspenfs.features.access.core.identity.former_names import FormerNames, OwnedName, unix_form
 from aspenfs.features.forge.core.policy import RepositorySettings
+
+
+def roles_of(
+    group_id: str, all_settings: Iterable[RepositorySettings], names: FormerNames
+) -> list[tuple[str, str]]:
+    """Returns each repository that lists a group of people, with that list's title, such as "writers"."""
+    return [
+        (settings.name, title)
+        for settings in all_settings
+        for title, entry in settings.entries()
+        if entry.startswith("@") and names.id_of(entry) == group_id
+    ]
 
 
 def notes(settings: RepositorySettings, names: FormerNames, is_known: Callable[[str], bool]) -> list[str]:

@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core.policies.denials import policy_names
-from aspenfs.access.core.policies.policy_store import OF_ONE_TOKEN
-from aspenfs.access.core.policies.renames import lifted_deny
-from aspenfs.access.core.router import AccessCore
+from aspenfs.features.access.core.policies.denials import policy_names
+from aspenfs.features.access.core.policies.policy_store import OF_ONE_TOKEN
+from aspenfs.features.access.core.policies.renames import lifted_deny
+from aspenfs.features.access.core.router import AccessCore
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.policy import read_settings
 from aspenfs.features.forge.core.scopes import CHECKS_PATH, PATH

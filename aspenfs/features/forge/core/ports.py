@@ -2,8 +2,8 @@
 
 from typing import NamedTuple, Protocol
 
-from aspenfs.access.core.decision import UNRESTRICTED, Subject
-from aspenfs.access.core.identity.former_names import UNIX_GROUP, FormerNames, OwnedName
+from aspenfs.features.access.core.decision import UNRESTRICTED, Subject
+from aspenfs.features.access.core.identity.former_names import UNIX_GROUP, FormerNames, OwnedName
 
 
 class ByteSource(Protocol):

@@ -28,6 +28,7 @@ OWN_SEGMENTS: Final = frozenset(
         "topics",
         "v1",
         "waiting",
+        "~files",  # a new segment starts with ~, as no repository does, so that it takes no stored URL away
     )
 )
 

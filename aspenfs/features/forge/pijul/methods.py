@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import trio
 
-from aspenfs.access.core.request import JSON
+from aspenfs.features.access.core.request import JSON
 from aspenfs.features.forge.core.validation import check_line
 from aspenfs.features.forge.pijul.channels import PijulRepository
 from aspenfs.features.forge.pijul.records import Channel, spell

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 import msgpack
+lazy from nacl.bindings import crypto_scalarmult_ed25519_base_noclamp
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
@@ -42,8 +43,6 @@ def read_name(text: object) -> bytes | None:
 
 def state_of(product: int) -> str:
     """Returns the state for a result of `Channel.products`. That of an empty channel is 1."""
-    from nacl.bindings import crypto_scalarmult_ed25519_base_noclamp
-
     return spell(crypto_scalarmult_ed25519_base_noclamp(product.to_bytes(32, "little")))
 
 

@@ -26,12 +26,12 @@ from aspenfs.features.forge.pijul import change_file
 from aspenfs.features.forge.pijul.channels import PijulRepository
 from aspenfs.features.forge.pijul.records import MAIN, Channel, read_name, spell, state_of
 from aspenfs.features.forge.web.authentication import Visitor
-from aspenfs.features.forge.web.downloads import send_range
 from aspenfs.features.forge.web.smart.exchange import HttpExchange
 from aspenfs.features.forge.web.ssh.session import SshSession
 from aspenfs.limits import KIB
 from aspenfs.lru import Lru
 from aspenfs.web.connection import HttpConnection
+from aspenfs.web.downloads import send_range
 from aspenfs.web.worker import client_of
 
 COMMAND: Final = re.compile(r"^pijul protocol --version 3 --repository ")

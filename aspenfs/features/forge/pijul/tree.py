@@ -3,7 +3,7 @@
 import stat
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from aspenfs import errors
 from aspenfs.features.forge.core.policy import PIJUL
@@ -50,6 +50,7 @@ def notice_for_git(mounted: MountedRepository) -> ForgeNode:
 
 
 class PijulRoot(BrowseRoot):
+    @override
     async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
         if name == b"error":
             return LastErrorFile(self.view)
@@ -57,6 +58,7 @@ class PijulRoot(BrowseRoot):
             raise errors.NotFound(name)
         return (_Channels if name == CHANNELS else _Changes)(self.view, name)
 
+    @override
     async def names(self) -> Sequence[bytes]:
         return [*self.fields(), CHANGES, CHANNELS, b"error"]
 
@@ -75,9 +77,11 @@ class _Directory(BrowseNode):
 
 
 class _Channels(_Directory):
+    @override
     async def names(self) -> Sequence[bytes]:
         return [title.encode() for title in self._pijul.channel_names()]
 
+    @override
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
         if name not in await self.names():
             raise errors.NotFound(name)
@@ -85,9 +89,11 @@ class _Channels(_Directory):
 
 
 class _Channel(_Directory):
+    @override
     async def names(self) -> Sequence[bytes]:
         return LOG, STATE
 
+    @override
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
         if name not in (LOG, STATE):
             raise errors.NotFound(name)
@@ -103,9 +109,11 @@ class _Channel(_Directory):
 
 
 class _Changes(_Directory):
+    @override
     async def names(self) -> Sequence[bytes]:
         return [file_name(name) for name in await self._pijul.change_names()]
 
+    @override
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
         change_name = read_name(name.removesuffix(_SUFFIX).decode(errors="replace"))
         if change_name is None or name != file_name(change_name):
@@ -123,9 +131,11 @@ class _ChangeFile(BrowseNode):
         self._size = change.size
 
     @property
+    @override
     def size(self) -> int:
         return self._size
 
+    @override
     async def reader(self, caller: Caller) -> OpenFile:
         return OpenRangeFile(
             partial(PijulRepository(self.view.mounted.repository).read, self._digests), 0, self._size

@@ -6,13 +6,13 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.access.core.request import SecretsOperation
 from aspenfs.features.forge.core.ports import NO_UID, Principal
 from aspenfs.features.forge.core.refs import reflog
 from aspenfs.features.forge.core.refs.ancestry import is_ancestor
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
-from aspenfs.state_machine.attribution import Writer, storable
+from aspenfs.state_machine.history.attribution import Writer, storable
 from aspenfs.stored.changes import BRANCH, CREATED, DELETED, Change, Findings
 from aspenfs.stored.undo_commands import undo_branch
 

@@ -8,7 +8,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core.policy import ROLES
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.service.rpc import describe_repository
-from aspenfs.host.setting import DEFAULT, Setting, settings_of
+from aspenfs.monitoring.setting import DEFAULT, Setting, settings_of
 
 
 async def host_settings(service: ForgeService) -> list[Setting]:

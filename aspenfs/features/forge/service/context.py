@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from aspenfs.access.core.router import AccessCore
+from aspenfs.features.access.core.router import AccessCore
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.tree.principals import PrincipalResolver

@@ -10,14 +10,14 @@ from typing import Any, Final
 import msgpack
 import trio
 
-from aspenfs.events.core.decoder import EventDecoder
-from aspenfs.events.core.envelope import CHECK_REPORTED, StreamEvent, subject_of
-from aspenfs.events.service.name_index import NameIndex
+from aspenfs.features.events.core.decoder import EventDecoder
+from aspenfs.features.events.core.envelope import CHECK_REPORTED, StreamEvent, subject_of
+from aspenfs.features.events.service.name_index import NameIndex
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.tracker import items
+from aspenfs.formats.text import json_bytes
 from aspenfs.state_machine.journal import Change, JournalEntry
 from aspenfs.state_machine.store import Store
-from aspenfs.text import json_bytes
 
 _ID_END: Final = len(rows.REF) + rows.ID_BYTES
 _NUMBER_END: Final = _ID_END + 4

@@ -17,7 +17,7 @@ from aspenfs.features.forge.core.lfs.objects import UPLOAD_ID_BYTES, LfsReader, 
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.ports import ByteSource
 from aspenfs.features.forge.core.repository import Repository
-from aspenfs.features.forge.service.git_process import capture_git
+from aspenfs.features.forge.service.git.git_process import capture_git
 from aspenfs.limits import CHUNK_BYTES_MAX, GIB, KIB
 from aspenfs.seams import Clock
 from aspenfs.state_machine.types import prefix_end

@@ -12,9 +12,9 @@ from aspenfs.features.forge.core.lfs import copying
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service import lfs
-from aspenfs.features.forge.service.pack_cache import check_room, while_room_lasts
-from aspenfs.features.forge.service.pack_verification import DiskSource
-from aspenfs.features.forge.service.scratch import scratch_in
+from aspenfs.features.forge.service.git.pack_cache import check_room, while_room_lasts
+from aspenfs.features.forge.service.git.pack_verification import DiskSource
+from aspenfs.features.forge.service.git.scratch import scratch_in
 from aspenfs.limits import CHUNK_BYTES_MAX
 from aspenfs.seams import Clock
 

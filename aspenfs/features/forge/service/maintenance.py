@@ -11,24 +11,24 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.cluster_time import run_deletions
 from aspenfs.features.forge.core.objects.gc_state import SECOND_NS
 from aspenfs.features.forge.core.policy import GIT
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service import mirrors
 from aspenfs.features.forge.service.context import ForgeService
-from aspenfs.features.forge.service.garbage_collection import (
+from aspenfs.features.forge.service.git.garbage_collection import (
     collect,
     collect_lfs,
     is_collection_due,
     remove_leftovers,
     time_to_keep_ns,
 )
+from aspenfs.features.forge.service.git.repack import PACKS_MAX, count_small_packs, is_merge_due, merge
 from aspenfs.features.forge.service.host import GitHost
-from aspenfs.features.forge.service.repack import PACKS_MAX, count_small_packs, is_merge_due, merge
-from aspenfs.host import recurring
-from aspenfs.host.shared_timer import poll
+from aspenfs.host.loop import recurring
+from aspenfs.host.loop.shared_timer import poll
+from aspenfs.state_machine.clocks.cluster_time import run_deletions
 
 log = logging.getLogger(__name__)
 

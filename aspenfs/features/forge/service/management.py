@@ -11,10 +11,10 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.audit.acts import administering, by_process
-from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.control.command import when_given
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.audit.acts import administering, by_process
+from aspenfs.features.access.core.request import JSON, SecretsOperation
 from aspenfs.features.forge.core import policy_file, scopes
 from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.policy import ROLES, RULE_EDITS, change_settings

@@ -30,12 +30,13 @@ from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.rows import MIRROR
 from aspenfs.features.forge.service import lfs
-from aspenfs.features.forge.service.git_process import LONG_S, capture_git
+from aspenfs.features.forge.service.git.git_process import LONG_S, capture_git
+from aspenfs.features.forge.service.git.pack_cache import while_room_lasts
+from aspenfs.features.forge.service.git.scratch import scratch_in
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.lfs_mirror import LfsMirror
-from aspenfs.features.forge.service.pack_cache import while_room_lasts
-from aspenfs.features.forge.service.scratch import scratch_in
-from aspenfs.host import presence, recurring
+from aspenfs.host import presence
+from aspenfs.host.loop import recurring
 from aspenfs.limits import MIB
 from aspenfs.state_machine.types import EQUAL, compare_mod_revision, delete, exists, prefix_end, put
 

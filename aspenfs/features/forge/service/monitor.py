@@ -9,8 +9,8 @@ from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.scopes import PATH
 from aspenfs.features.forge.service import mirrors
 from aspenfs.features.resources import Resources
-from aspenfs.host import conditions
-from aspenfs.host.recurring import last_success
+from aspenfs.host.loop.recurring import last_success
+from aspenfs.monitoring import conditions
 
 _NAMED_MAX: Final = 5  # one remote that is down can fail hundreds
 

@@ -2,8 +2,8 @@
 
 import os
 
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.features.forge.core import scopes
 from aspenfs.vfs.tree import Caller
 

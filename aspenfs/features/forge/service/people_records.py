@@ -5,10 +5,10 @@ from contextlib import suppress
 from functools import partial
 
 from aspenfs import errors
-from aspenfs.access.core.identity.former_names import FormerNames, OwnedName
-from aspenfs.access.core.router import AccessCore, CallerCredentials
-from aspenfs.access.service.holders import Holder
-from aspenfs.access.service.inventory import Held
+from aspenfs.features.access.core.identity.former_names import FormerNames, OwnedName
+from aspenfs.features.access.core.router import AccessCore, CallerCredentials
+from aspenfs.features.access.service.holders import Holder
+from aspenfs.features.access.service.inventory import Held
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.tracker.issue_store import IssueStore
 from aspenfs.features.forge.core.tracker.items import (

@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from aspenfs import errors
-from aspenfs.access.core.audit.acts import administering, by_process
-from aspenfs.access.core.identity.built_in import EVERYBODY
-from aspenfs.access.core.request import JSON, SecretsOperation
-from aspenfs.access.core.router import Authorizer, CallerCredentials
 from aspenfs.control.command import Call, Handler, PerCall, holds
 from aspenfs.errors import Reason
+from aspenfs.features.access.core.audit.acts import administering, by_process
+from aspenfs.features.access.core.identity.built_in import EVERYBODY
+from aspenfs.features.access.core.request import JSON, SecretsOperation
+from aspenfs.features.access.core.router import Authorizer, CallerCredentials
 from aspenfs.features.forge.core.audit import record_read
 from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.ports import Principal

@@ -12,9 +12,9 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 
 from aspenfs import errors
-from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.identity.names import ENTITY
-from aspenfs.access.core.identity.ssh_keys import fingerprint_of
+from aspenfs.features.access.core.identity.index import IdentityIndex
+from aspenfs.features.access.core.identity.names import ENTITY
+from aspenfs.features.access.core.identity.ssh_keys import fingerprint_of
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.secrets import api as secrets
 

@@ -33,7 +33,7 @@ import trio
 from aspenfs import errors
 from aspenfs.control import server
 from aspenfs.host.disk import sync_directory
-from aspenfs.host.paths import users_socket
+from aspenfs.host.state_directory.paths import users_socket
 
 log = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.request import JSON
 from aspenfs.control.command import Call, Command, when_given
+from aspenfs.features.access.core.request import JSON
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.git_runner import GitRunner
 from aspenfs.features.forge.core.history import GitHistory
@@ -43,12 +43,12 @@ from aspenfs.features.forge.core.tracker.stacks import stack_warnings
 from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX, Tracker
 from aspenfs.features.forge.core.validation import check_choice
 from aspenfs.features.forge.service.context import ForgeService
-from aspenfs.features.forge.service.git_process import ConcurrencyLimit
+from aspenfs.features.forge.service.git.git_process import ConcurrencyLimit
 from aspenfs.features.forge.service.requester import Requester, known_fields
 from aspenfs.features.forge.service.rpc import describe_roles
+from aspenfs.formats.text import json_bytes
 from aspenfs.host.accounts import getpwnam
 from aspenfs.limits import CONTROL_PAGE_BYTES
-from aspenfs.text import json_bytes
 
 ItemSink = Callable[[Any], Awaitable[None]]
 

@@ -1,9 +1,9 @@
-"""Finds the roles of Unix accounts and groups, for `access/core/identity/unix_namesakes.py`."""
+"""Finds the roles of Unix accounts and groups, for `features/access/core/identity/unix/unix_namesakes.py`."""
 
 from collections.abc import Callable, Collection
 
-from aspenfs.access.core.identity.former_names import OwnedName, unix_form
-from aspenfs.access.core.identity.names import GROUP
+from aspenfs.features.access.core.identity.former_names import OwnedName, unix_form
+from aspenfs.features.access.core.identity.names import GROUP
 from aspenfs.features.forge.core.ports import NO_UID, Principal
 from aspenfs.features.forge.core.repositories import Forge
 

@@ -22,7 +22,7 @@ from aspenfs.features.forge.tree.folders import RepositoryFolder
 from aspenfs.features.forge.tree.mounted_repository import ApparentOwner, MountedRepository, UserIds
 from aspenfs.features.forge.tree.nodes import ForgeNode
 from aspenfs.features.forge.tree.tree import ForgeTree
-from aspenfs.state_machine.as_of import Snapshot
+from aspenfs.state_machine.history.as_of import Snapshot
 from aspenfs.stored.nodes import Node
 from aspenfs.vfs.tree import Attr, Caller, OpenFile
 
@@ -66,7 +66,15 @@ class OldRepositories:
         if identity not in self._mounted_repositories:
             owner = ApparentOwner(forge.clock.monotonic_ns, lambda: None, UserIds(0, 0))
             local = LocalFileTable(identity, {})
-            mounted = MountedRepository(forge, identity, live.host, live.people, no_pause, owner, local)
+            mounted = MountedRepository(
+                forge=forge,
+                identity=identity,
+                host=live.host,
+                people=live.people,
+                fresh=no_pause,
+                owner=owner,
+                local=local,
+            )
             mounted.note_refs()  # or its first lookup of a ref would change the times
             self._mounted_repositories[identity] = mounted
         return self._mounted_repositories[identity]

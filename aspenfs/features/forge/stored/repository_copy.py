@@ -15,7 +15,7 @@ from aspenfs.features.forge.core.refs import dates
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.limits import TXN_OPS_MAX, VALUE_BYTES_MAX
-from aspenfs.state_machine.snapshots import NAMED
+from aspenfs.state_machine.history.snapshots import NAMED
 from aspenfs.state_machine.types import (
     EQUAL,
     Compare,

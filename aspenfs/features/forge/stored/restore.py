@@ -39,9 +39,9 @@ from aspenfs.features.forge.pijul.channels import PijulRepository
 from aspenfs.features.forge.pijul.records import Channel
 from aspenfs.features.forge.pijul.tree import CHANNELS
 from aspenfs.features.forge.service import lfs
+from aspenfs.features.forge.service.git.pack_cache import while_room_lasts
+from aspenfs.features.forge.service.git.scratch import ScratchRepository
 from aspenfs.features.forge.service.host import GitHost
-from aspenfs.features.forge.service.pack_cache import while_room_lasts
-from aspenfs.features.forge.service.scratch import ScratchRepository
 from aspenfs.features.forge.stored.reader import KIND, old_forge
 from aspenfs.features.forge.stored.repository_copy import RepositoryCopy, keeps_chunks
 from aspenfs.features.forge.stored.subjects import (

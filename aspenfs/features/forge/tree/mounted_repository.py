@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.access.core.revision_cache import RevisionCache
+from aspenfs.features.access.core.revision_cache import RevisionCache
 from aspenfs.features.forge.core.audit import record_read
 from aspenfs.features.forge.core.formats import first_push_advice
 from aspenfs.features.forge.core.ports import Principal, RefChange
@@ -74,6 +74,7 @@ class MountedRepository:
 
     def __init__(
         self,
+        *,
         forge: Forge,
         identity: bytes,
         host: ForgeHost,

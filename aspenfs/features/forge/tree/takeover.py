@@ -9,7 +9,7 @@ belong to another repository by then.
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, override
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
@@ -89,6 +89,7 @@ class InheritedNode(ForgeNode):
         self.repository = record.repository
         self._kind = record.kind
 
+    @override
     def attr(self, ino: int) -> Attr:
         raise errors.Stale(f"inode {ino} was not restored after the daemon restarted")
 
@@ -180,6 +181,7 @@ class ReopenedFile(OpenFile):
         self._description = description
         self._file: OpenFile | None = None
 
+    @override
     def describe(self) -> tuple[Any, ...]:
         return self._description
 
@@ -192,6 +194,7 @@ class ReopenedFile(OpenFile):
             else:
                 await file.release()
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         if self._file is None:
             await self._open()
@@ -199,6 +202,7 @@ class ReopenedFile(OpenFile):
             raise errors.Lost("the open file's content was lost when the daemon restarted: open it again")
         return await self._file.read(offset, size)
 
+    @override
     async def release(self) -> None:
         if self._file is not None:
             await self._file.release()
@@ -216,9 +220,11 @@ class ReopenedEdit(ValueFile):
         self._opener = Opener(*description["opener"])
         self._file: OpenFieldFile | None = None
 
+    @override
     def describe(self) -> tuple[int]:
         return (self._opener.uid,)
 
+    @override
     def describe_privately(self) -> dict[str, Any] | None:
         return self._file.describe_privately() if self._file else self._description
 
@@ -240,17 +246,21 @@ class ReopenedEdit(ValueFile):
     def draft_size(self) -> int | None:
         return self._file.draft_size if self._file else self._description["draft_size"]
 
+    @override
     def discard(self) -> None:
         self._description["draft_size"] = None
         if self._file:
             self._file.discard()
 
+    @override
     async def load(self) -> Value:
         return await (await self._opened()).load()
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         return await (await self._opened()).read(offset, size)
 
+    @override
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
@@ -271,9 +281,11 @@ class ReopenedEdit(ValueFile):
         if self.draft_size is not None:
             await (await self._changed()).commit()
 
+    @override
     async def sync(self, data_only: bool) -> None:
         await (await self._changed()).sync(data_only)
 
+    @override
     async def release(self) -> None:
         with suppress(errors.AspenError):  # nobody is left to get it
             await self.commit()

@@ -83,7 +83,7 @@ _Area = TypedDict(
 
 class _Handover(TypedDict):
     inodes: dict[int, _Inode]  # by inode number
-    areas: dict[bytes, _Area]  # the mounted repositories by id; release 0.10.0 writes and reads this name
+    areas: dict[bytes, _Area]  # the mounted repositories by id; all releases write and read this name
     places: list[_DraftName]
     drafts: list[EditorDraftRecord]
     files: list[LocalFileRecord]

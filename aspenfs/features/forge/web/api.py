@@ -7,8 +7,8 @@ from typing import Any, Final
 from starlette.routing import BaseRoute, Route
 
 from aspenfs import errors
-from aspenfs.access.web.token_api import PREFIX, ApiExchange, TokenApi, encode
 from aspenfs.errors import Reason
+from aspenfs.features.access.web.token_api import PREFIX, ApiExchange, TokenApi, encode
 from aspenfs.features.forge.service import self_service, tracker_rpc
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.service.requester import Requester

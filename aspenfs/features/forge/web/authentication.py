@@ -16,19 +16,19 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
-from aspenfs.access.core.decision import decide
-from aspenfs.access.core.identity import guests
-from aspenfs.access.core.identity.built_in import ADMINISTRATORS, makes_administrators
-from aspenfs.access.core.identity.people import People
-from aspenfs.access.core.logins import challenge
-from aspenfs.access.core.logins.userpass import PasswordUsers
-from aspenfs.access.core.policies.policy import ScopedAcl
-from aspenfs.access.core.request import CallerIdentity, Person, SecretsOperation
-from aspenfs.access.core.router import Authorizer, CallerCredentials
-from aspenfs.access.service import rechecks
+from aspenfs.features.access.core.decision import decide
+from aspenfs.features.access.core.identity import guests
+from aspenfs.features.access.core.identity.built_in import ADMINISTRATORS, makes_administrators
+from aspenfs.features.access.core.identity.people import People
+from aspenfs.features.access.core.logins import challenge
+from aspenfs.features.access.core.logins.userpass import PasswordUsers
+from aspenfs.features.access.core.policies.policy import ScopedAcl
+from aspenfs.features.access.core.request import CallerIdentity, Person, SecretsOperation
+from aspenfs.features.access.core.router import Authorizer, CallerCredentials
+from aspenfs.features.access.service import rechecks
 from aspenfs.features.forge.core import scopes
 from aspenfs.features.forge.core.audit import record_read, recorded_push
-from aspenfs.features.forge.core.policy import ADMINISTRATOR
+from aspenfs.features.forge.core.policy import ADMINISTRATOR, POLICY_GROUP
 from aspenfs.features.forge.core.ports import ANONYMOUS, NO_UID, ROOT_USER, Principal
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.context import ForgeService
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from starlette.datastructures import Headers
     from starlette.requests import HTTPConnection
 
-POLICY_GROUP: Final = "@policy:"  # and a policy's name: all tokens that have it
 _TOKEN_PREFIXES: Final = ("hvs.", "hvb.")  # an expired token must not count as a wrong password
 _PATH: Final = scopes.PATH
 

@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 
 from aspenfs import errors
-from aspenfs.access.core.identity.guests import RepositoryShare
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import CallerCredentials
+from aspenfs.features.access.core.identity.guests import RepositoryShare
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import CallerCredentials
 from aspenfs.features.forge.core import scopes
 from aspenfs.features.forge.service import management
 from aspenfs.features.forge.service.context import ForgeService

@@ -2,10 +2,10 @@
 
 from collections.abc import Iterable, Sequence
 
-from aspenfs.access.core.decision import Listed, decide
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import Authorizer
-from aspenfs.access.service.rights.ports import ActionVerdict, Credential, ResourceRights
+from aspenfs.features.access.core.decision import Listed, decide
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import Authorizer
+from aspenfs.features.access.service.rights.ports import ActionVerdict, Credential, ResourceRights
 from aspenfs.features.forge.core.policy import ROLES
 from aspenfs.features.forge.core.ports import ANONYMOUS, NO_UID, Principal
 from aspenfs.features.forge.service.context import ForgeService

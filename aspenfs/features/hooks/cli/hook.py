@@ -24,9 +24,9 @@ from aspenfs.console.properties import Property, declare
 from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import aligned, print_table
 from aspenfs.errors import Reason
-from aspenfs.features.warnings import first_few
+from aspenfs.formats.text import json_bytes, toml_value
 from aspenfs.host import user_files
-from aspenfs.text import json_bytes, toml_value
+from aspenfs.monitoring.warnings import first_few
 
 _POSITIVE: Final = click.IntRange(1, 2**63 - 1)
 _WEBHOOK_FIELDS: Final = ("url_secret", "certificate_secret", "proxy", "proxy_secret", "dead_on", "pause_on")

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote
 
-from aspenfs.events.core.envelope import GAP, StreamEvent
+from aspenfs.features.events.core.envelope import GAP, StreamEvent
 
 # Mattermost splits a post at 16,383 characters, which could end a field's code. A line stays below that.
 TEXT_CHARS_MAX: Final = 1_000

@@ -12,15 +12,15 @@ from fnmatch import fnmatchcase
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.events.core.envelope import GAP, StreamEvent
-from aspenfs.events.core.selection import EventSelection
+from aspenfs.features.events.core.envelope import GAP, StreamEvent
+from aspenfs.features.events.core.selection import EventSelection
 from aspenfs.features.hooks.core.chat_line import ChatLine
 from aspenfs.features.hooks.core.toml_table import TomlTable
 from aspenfs.features.topics import api as topics
+from aspenfs.formats.unfinished_text import is_above_tables, settled_toml
 from aspenfs.limits import KIB
 from aspenfs.outgoing.url import Url, is_proxy, parse_url
 from aspenfs.stored.rollback import is_scratch
-from aspenfs.unfinished_text import is_above_tables, settled_toml
 
 FILE_BYTES_MAX: Final = 16 * KIB
 ATTEMPTS_MAX: Final = 1_000_000

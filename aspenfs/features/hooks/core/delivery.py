@@ -12,8 +12,8 @@ from typing import Any, Final
 import msgpack
 
 from aspenfs import errors
-from aspenfs.events.core import journal_reader
-from aspenfs.events.core.envelope import GAP, StreamEvent, StreamPosition, from_envelope
+from aspenfs.features.events.core import journal_reader
+from aspenfs.features.events.core.envelope import GAP, StreamEvent, StreamPosition, from_envelope
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import RetryPolicy
 from aspenfs.features.hooks.core.registry import HookRegistry

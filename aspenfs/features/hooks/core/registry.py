@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from aspenfs import errors
-from aspenfs.events.core.envelope import StreamPosition
-from aspenfs.events.core.stream import FOLLOWERS, GUESTS, EventStream
+from aspenfs.features.events.core.envelope import StreamPosition
+from aspenfs.features.events.core.stream import FOLLOWERS, GUESTS, EventStream
 from aspenfs.features.hooks.core import declaration, rows
 from aspenfs.features.hooks.core.renames import HookFilter, Repositories
 from aspenfs.features.hooks.core.rows import DEAD, DECLARATION, HISTORY, OWNER, PROGRESS, HookProgress

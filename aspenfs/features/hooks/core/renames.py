@@ -8,8 +8,8 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import Protocol
 
-from aspenfs.events.core.envelope import StreamEvent
-from aspenfs.events.core.selection import EventSelection
+from aspenfs.features.events.core.envelope import StreamEvent
+from aspenfs.features.events.core.selection import EventSelection
 from aspenfs.features.hooks.core.declaration import HookDeclaration
 
 

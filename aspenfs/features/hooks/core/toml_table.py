@@ -8,7 +8,7 @@ import tomllib
 from typing import Any
 
 from aspenfs import errors
-from aspenfs.durations import HOOK_FORM, parse_duration_s
+from aspenfs.formats.durations import HOOK_FORM, parse_duration_s
 
 
 class TomlTable:

@@ -18,7 +18,7 @@ from aspenfs.features.hooks.service import host_file
 from aspenfs.features.hooks.service.forward_receiver import read_tickets
 from aspenfs.features.hooks.service.service import HookService
 from aspenfs.features.resources import Resources
-from aspenfs.host.setting import CLUSTER, Setting, settings_of
+from aspenfs.monitoring.setting import CLUSTER, Setting, settings_of
 from aspenfs.outgoing.url import parse_url
 
 _NO_FREE_TEXT: Final = re.compile(r".*secret.*|name|proxy|dead_on|pause_on")  # fields of a handler

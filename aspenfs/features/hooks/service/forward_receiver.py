@@ -22,14 +22,14 @@ from aspenfs.cluster.peers.tls_stream import ALPN, Broken, TlsStream
 from aspenfs.cluster.tunnel import key as iroh_key
 from aspenfs.control import protocol as control_protocol
 from aspenfs.errors import Reason
-from aspenfs.events.core.envelope import StreamEvent, from_envelope
+from aspenfs.features.events.core.envelope import StreamEvent, from_envelope
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import check_name
 from aspenfs.features.hooks.core.rows import TICKET
 from aspenfs.features.hooks.service import forward
 from aspenfs.features.hooks.service.handlers import HookHandlers
 from aspenfs.features.resources import Resources
-from aspenfs.host import identity
+from aspenfs.host.state_directory import identity
 from aspenfs.limits import MIB, PEER_ADDRESSES_MAX, PEER_HANDSHAKE_S
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import absent, delete, exists, prefix_end, put

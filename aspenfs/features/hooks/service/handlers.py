@@ -14,9 +14,9 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import AccessCore, CallerCredentials
-from aspenfs.events.core.envelope import GAP, StreamEvent
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import AccessCore, CallerCredentials
+from aspenfs.features.events.core.envelope import GAP, StreamEvent
 from aspenfs.features.hooks.core import declaration
 from aspenfs.features.hooks.core.allowlist import HostAllowlist
 from aspenfs.features.hooks.core.declaration import Exec, Forward, HookDeclaration, Topic, Webhook
@@ -26,7 +26,7 @@ from aspenfs.features.hooks.service.forward import ForwardLink
 from aspenfs.features.resources import Resources
 from aspenfs.features.secrets.api import is_unversioned
 from aspenfs.features.topics.api import KEY_BYTES_MAX, TopicMessage, Topics
-from aspenfs.host.periodic import repeat
+from aspenfs.host.loop.periodic import repeat
 from aspenfs.outgoing.url import Url, is_proxy, parse_url
 
 Deliver = Callable[[HookDelivery], Awaitable[DeliveryOutcome]]

@@ -11,10 +11,10 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.features.hooks.core import allowlist
 from aspenfs.features.hooks.core.allowlist import HostAllowlist
+from aspenfs.formats.text import decode_text
 from aspenfs.host import presence
 from aspenfs.host.mount_table import aspen_mounts
 from aspenfs.limits import MIB
-from aspenfs.text import decode_text
 
 _LINKS_MAX: Final = 40  # as in path_resolution(7)
 

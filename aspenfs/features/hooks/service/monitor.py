@@ -3,8 +3,8 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from aspenfs.features.warnings import RecentLosses, first_few, format_counts, ranked_names
-from aspenfs.host import conditions
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.warnings import RecentLosses, first_few, format_counts, ranked_names
 from aspenfs.seams import Clock
 
 LAGGING_S: Final = 30

@@ -17,7 +17,7 @@ import trio
 
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.rows import DECLARATION, OWNER
-from aspenfs.host.supervisor import GRACE_S
+from aspenfs.host.processes.supervisor import GRACE_S
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import EQUAL, compare_mod_revision, delete, exists, put
 

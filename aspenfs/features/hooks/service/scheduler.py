@@ -11,7 +11,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.events.core import journal_reader, maintenance
+from aspenfs.features.events.core import journal_reader, maintenance
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import HookDeclaration
 from aspenfs.features.hooks.core.delivery import DeliveryRecorder, one_line
@@ -22,7 +22,8 @@ from aspenfs.features.hooks.service.handlers import HookHandlers
 from aspenfs.features.hooks.service.ownership import HookOwnership
 from aspenfs.features.hooks.service.worker import HookWorker
 from aspenfs.features.resources import Resources
-from aspenfs.host import conditions, recurring
+from aspenfs.host.loop import recurring
+from aspenfs.monitoring import conditions
 
 log = logging.getLogger(__name__)
 

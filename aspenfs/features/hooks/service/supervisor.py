@@ -13,8 +13,8 @@ import sys
 from contextlib import suppress
 from functools import partial
 
-from aspenfs.host import descendants
-from aspenfs.host.supervisor import GRACE_S, Exited, Supervisor
+from aspenfs.host.processes import descendants
+from aspenfs.host.processes.supervisor import GRACE_S, Exited, Supervisor
 
 OK = "ok"
 

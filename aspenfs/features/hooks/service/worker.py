@@ -12,13 +12,13 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.events.core.envelope import GAP
-from aspenfs.events.core.stream import EventStream
+from aspenfs.features.events.core.envelope import GAP
+from aspenfs.features.events.core.stream import EventStream
 from aspenfs.features.hooks.core.declaration import HookDeclaration
 from aspenfs.features.hooks.core.delivery import DeliveryOutcome, DeliveryRecorder, HookDelivery, one_line
 from aspenfs.features.hooks.core.renames import HookFilter
-from aspenfs.host import recurring
-from aspenfs.host.periodic import TRANSIENT_ERRORS
+from aspenfs.host.loop import recurring
+from aspenfs.host.loop.periodic import TRANSIENT_ERRORS
 
 log = logging.getLogger(__name__)
 

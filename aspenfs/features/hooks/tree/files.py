@@ -12,17 +12,17 @@ import stat
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, override
 
 from aspenfs import errors
-from aspenfs.access.core.audit.acts import administering, by_process
-from aspenfs.access.core.decision import SubjectOfUser, unrestricted
+from aspenfs.features.access.core.audit.acts import administering, by_process
+from aspenfs.features.access.core.decision import SubjectOfUser, unrestricted
 from aspenfs.features.cluster_status.api import SUBDIRECTORY
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX, check_name
 from aspenfs.features.hooks.core.registry import HookRegistry, HookStart
-from aspenfs.text import decode_text
-from aspenfs.unfinished_text import decode_start
+from aspenfs.formats.text import decode_text
+from aspenfs.formats.unfinished_text import decode_start
 from aspenfs.vfs.buffer import Buffer
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.records import decode
@@ -362,18 +362,22 @@ class OpenHookFile(DraftFile):
         """Whether this file's copy of the text has changes that are not saved yet."""
         return self._is_changed
 
+    @override
     def describe(self) -> bytes | None:
         return None if self._writes else _digest(self.buffer.whole())
 
+    @override
     def describe_privately(self) -> tuple[Any, ...] | None:
         if not self.buffer.is_whole:
             return None
         flags = os.O_RDWR if self._writes else os.O_RDONLY
         return *HookTextRecord(self.buffer.whole(), flags, 0, self._is_changed), *self._by
 
+    @override
     async def check_appended(self) -> None:
         await self._files.check_start(self.ino, self.buffer.whole())
 
+    @override
     async def store(self, content: bytes) -> None:
         appended_from = 0
         if self._stored and content.startswith(self._stored):
@@ -381,14 +385,17 @@ class OpenHookFile(DraftFile):
         await self._files.save(self.ino, content, self._by, appended_from)
         self._stored = content if appended_from else None
 
+    @override
     async def commit(self) -> None:
         await self.flush()
         await super().commit()
 
+    @override
     async def flush(self, thread: int = 0) -> None:
         if not self.buffer.is_whole:
             self._files.keep_refused(self.ino, self.buffer)
 
+    @override
     async def release(self) -> None:
         self._files.edits.remove(self)
         with suppress(errors.AspenError):  # nobody is left to get it; NAME.error has it

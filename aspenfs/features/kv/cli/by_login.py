@@ -10,13 +10,13 @@ from typing import Any, Final
 
 import click
 
-from aspenfs.access.cli import saved_logins
-from aspenfs.access.cli.requests import post
-from aspenfs.access.cli.saved_logins import SavedLogin
 from aspenfs.client.connection import ControlResponse
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, flush
 from aspenfs.control.key_record import KeyRecord, record_from_login
+from aspenfs.features.access.cli import saved_logins
+from aspenfs.features.access.cli.requests import post
+from aspenfs.features.access.cli.saved_logins import SavedLogin
 from aspenfs.host import user_files
 
 _NEW_KEY_MODE: Final = 0o644
@@ -40,7 +40,7 @@ class LoginKeys(AbstractContextManager["LoginKeys"]):
     def put(self, key: bytes, value: bytes) -> int:
         """Returns the new revision. A new key gets the mode 0644 less the user's umask."""
         params: dict[str, object] = {"key": key, "value": value}
-        # A member of release 0.11.0 refuses the field, so it is sent only if it changes that mode.
+        # COMPAT(0.11.0): its members refuse the field, so that is sent only if it changes that mode.
         if umask := user_files.umask() & _NEW_KEY_MODE:
             params["umask"] = umask
         return int(self._call("put", params).result["revision"])

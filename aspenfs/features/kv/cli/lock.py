@@ -17,7 +17,7 @@ from aspenfs.console.watch_client import require_leader_option, watching_client
 from aspenfs.errors import InvalidArgument
 from aspenfs.features.kv.cli.lease import TTL
 from aspenfs.features.kv.cli.lock_runner import LockRunner
-from aspenfs.text import json_bytes
+from aspenfs.formats.text import json_bytes
 
 _HOLDING_HELP: Final = """\b
 COMMAND's environment:

@@ -4,6 +4,9 @@ Signals are blocked and taken by sigtimedwait(2), so none interrupts a step. The
 process group and keeps the terminal. Its parent is a *supervisor*, a fork of this process that adopts its
 orphans, and ends them when the command ends or this process is killed. If the supervisor is killed, this
 process ends them.
+
+The daemon is told of the claim before the command starts, and then stores the job's changes on the mount only
+while the claim lasts (`vfs/locks/claims.py`).
 """
 
 import contextlib
@@ -13,8 +16,8 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Mapping, Sequence
-from typing import Final, NoReturn
+from collections.abc import Iterator, Mapping, Sequence
+from typing import IO, Any, Final, NoReturn, override
 
 import click
 
@@ -38,12 +41,28 @@ from aspenfs.console.user_command import (
     cannot_run,
     is_from_keyboard,
 )
-from aspenfs.host import descendants
-from aspenfs.host.supervisor import GRACE_S, Exited, Signalled, Supervisor
+from aspenfs.host.processes import descendants
+from aspenfs.host.processes.supervisor import GRACE_S, Exited, Signalled, Supervisor
 
 EXIT_LOST: Final = 125
 _KILL_AT: Final = 0.95  # of a lease without a renewal: the command must be gone before the next holder starts
 _LINGER_S: Final = 1.0  # for what a command leaves running to end by itself, such as the `tee` of its output
+
+
+@contextlib.contextmanager
+def _stderr_may_fail() -> Iterator[None]:
+    """Keeps the exit code if stderr is a file on the mount, to which a lost lock forbids writing."""
+    try:
+        yield
+    except OSError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # or Python's last flush fails too, and exits with 120
+
+
+class _Loss(Failure):
+    @override
+    def show(self, file: IO[Any] | None = None) -> None:
+        with _stderr_may_fail():
+            super().show(file)
 
 
 class LockRunner:
@@ -64,7 +83,8 @@ class LockRunner:
 
     def __exit__(self, *_: object) -> None:
         if not self._claim.release():
-            click.echo(f"aspen: could not release {self._title}; it expires with its lease", err=True)
+            with _stderr_may_fail():
+                click.echo(f"aspen: could not release {self._title}; it expires with its lease", err=True)
 
     def acquire(self, timeout_s: float | None) -> KeyRecord:
         """Waits until the claim is first in the queue, and returns its record. Raises Failure at the timeout
@@ -116,6 +136,10 @@ class LockRunner:
 
         If the lock is lost, it ends the command and raises Failure.
         """
+        claim = self._claim
+        claim.tell_daemon("claim.hold", key=claim.key)
+        if (loss := self._loss()) is not None:
+            raise loss
         inherited = descendants.find()  # a shell may have left children to this process
         descendants.adopt()
         # `held` stays open until this process exits. The supervisor then reads the end of file from `line`.
@@ -129,12 +153,12 @@ class LockRunner:
             if (code := descendants.reap().get(supervisor)) is not None:
                 if code < 0:  # the supervisor was killed, and has left the command running
                     descendants.end(spared=inherited)
+                claim.tell_daemon("claim.release")
                 return as_in_a_shell(code)
             received = self._wait(self._safe_s())
             if received is not None and not is_from_keyboard(received):
                 os.kill(supervisor, received.si_signo)
         # The lock is lost. The command gets the rest of the lease to end, and is then killed.
-        claim = self._claim
         grace_s = (_KILL_AT - max(claim.spent, LOST_AT)) * claim.ttl_s
         descendants.end(
             grace_s, living=lambda: [pid for pid in descendants.find(inherited) if pid != supervisor]
@@ -197,7 +221,7 @@ class LockRunner:
             return None
         cause = self._claim.failure or NOT_RENEWED
         advice = "" if self._claim.failure else "see `aspen status`; a longer --ttl outlasts longer outages"
-        return Failure(f"lost {self._title}: {cause}", advice=advice, exit_code=EXIT_LOST, name="LockLost")
+        return _Loss(f"lost {self._title}: {cause}", advice=advice, exit_code=EXIT_LOST, name="LockLost")
 
     def _spawn(self, supervisor: Supervisor, command: Sequence[str], environment: Mapping[str, str]) -> int:
         parent = os.getpid()

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from aspenfs import errors
-from aspenfs.host import strict_json
+from aspenfs.formats import strict_json
+from aspenfs.formats.text import decode_text, from_json_bytes
 from aspenfs.state_machine.types import prefix_end
-from aspenfs.text import decode_text, from_json_bytes
 
 Body = dict[str, Any]
 Transaction = tuple[list[Body], list[Body], list[Body]]  # compares, then, else

@@ -14,8 +14,8 @@ from aspenfs.control.key_record import record_json
 from aspenfs.errors import Compacted, Reason
 from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.features.kv.cli.kv import NATURAL, base64_option, key_bytes
+from aspenfs.formats.text import json_bytes
 from aspenfs.state_machine.types import prefix_end
-from aspenfs.text import json_bytes
 
 _VALUE_SHOWN_MAX = 200  # characters, on a line for people
 

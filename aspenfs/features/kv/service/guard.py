@@ -7,16 +7,22 @@ from functools import partial
 from typing import Any
 
 from aspenfs import errors
-from aspenfs.access.core.guard import KeyDirectories, guarded_prefix, shown_path, still_closed, still_open
-from aspenfs.access.service.rights.open_ports import open_ports
 from aspenfs.control.command import Call
+from aspenfs.features.access.core.guard import (
+    KeyDirectories,
+    guarded_prefix,
+    shown_path,
+    still_closed,
+    still_open,
+)
+from aspenfs.features.access.service.rights.open_ports import open_ports
 from aspenfs.features.kv.service.rpc import param
 from aspenfs.features.kv.tree.attributes import CTIME, DIRECTORY_MODE, MODE, MTIME, UID, directory_ownership
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
 from aspenfs.features.kv.tree.mode_age import new_mode
 from aspenfs.host.local_user import Ownership
+from aspenfs.state_machine.history.snapshots import NAMED
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.snapshots import NAMED
 from aspenfs.state_machine.types import NO_ATTRIBUTES, prefix_end, update
 from aspenfs.vfs.spellings import likely_meaning
 

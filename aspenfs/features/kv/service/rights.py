@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from aspenfs.access.core.decision import UNRESTRICTED, Listed, decide
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.service.rights.ports import ActionVerdict, Credential, ResourceRights
+from aspenfs.features.access.core.decision import UNRESTRICTED, Listed, decide
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.service.rights.ports import ActionVerdict, Credential, ResourceRights
 from aspenfs.features.kv.tree.attributes import file_ownership
 from aspenfs.features.kv.tree.rights import KeyRights, UserAccess
 from aspenfs.state_machine.keys import KEYS

@@ -36,12 +36,11 @@ from aspenfs.limits import (
 )
 from aspenfs.seams import Clock
 from aspenfs.state_machine import types
-from aspenfs.state_machine.history import check_value
+from aspenfs.state_machine.history.history import check_value
+from aspenfs.state_machine.key_files.new_modes import NEW_MODE
+from aspenfs.state_machine.key_files.symlinks import MODE, as_regular_file
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.levels import NEW_KEY_MODES
-from aspenfs.state_machine.new_modes import NEW_MODE, with_new_mode_applied
 from aspenfs.state_machine.store import REVISION, Dedup, Store
-from aspenfs.state_machine.symlinks import MODE, as_regular_file
 from aspenfs.state_machine.types import Attributes, Compare, Event, Operation, Record, TxnResult
 
 CONTROL_DELETE_BYTES = 4 * MIB  # of values, after which a step of a deletion ends: history copies them
@@ -377,8 +376,6 @@ class KeyMethods:
         if new_mode == FILE_MODE:  # a key without a mode has this one
             return attributes
         attributes[NEW_MODE] = new_mode
-        if self._store.level < NEW_KEY_MODES:  # older members would not evaluate it, so this node decides
-            return with_new_mode_applied(attributes, is_new=self._store.get(key) is None)
         return attributes
 
     async def delete_range(self, call: Call) -> Any:

@@ -15,18 +15,19 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.decision import UNRESTRICTED, decide
-from aspenfs.access.core.request import SecretsOperation
 from aspenfs.control.command import Call, Command, Cursor, Handler, ItemSubscription
 from aspenfs.control.key_record import WIRE_ATTRIBUTES, WIRE_KEY, WIRE_MOD_REVISION
 from aspenfs.control.protocol import CLIENT_ID_BYTES
-from aspenfs.events.core.envelope import StreamEvent
-from aspenfs.events.core.kv_events import key_prefix
+from aspenfs.features.access.core.decision import UNRESTRICTED, decide
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.events.core.envelope import StreamEvent
+from aspenfs.features.events.core.kv_events import key_prefix
 from aspenfs.features.kv.service import rpc
-from aspenfs.features.kv.service.past_keys import had_keys
+from aspenfs.features.kv.service.history.past_keys import had_keys
 from aspenfs.features.kv.service.user_leases import NO_LEASE, UserLeases
 from aspenfs.features.kv.service.user_txn import READ_BYTES_MAX, UserTransaction
 from aspenfs.features.kv.tree.rights import KeyRights, UserAccess
+from aspenfs.formats.text import from_json_bytes
 from aspenfs.host.local_user import LocalUser
 from aspenfs.limits import CONTROL_PAGE_KEYS, CONTROL_PROGRESS_SECONDS, STORE_KEY_BYTES_MAX
 from aspenfs.state_machine import types
@@ -34,7 +35,6 @@ from aspenfs.state_machine.keys import KEYS, LEASE_OWNERS
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import REVISION
 from aspenfs.state_machine.types import Batch, Compare, Operation, TxnResult
-from aspenfs.text import from_json_bytes
 from aspenfs.vfs.values.paths import place_of
 
 _DELETE_KEYS: Final = 32  # in one step of a deletion by prefix
@@ -85,11 +85,11 @@ def shows_event(rights: KeyRights, user: LocalUser, prefix: str, event: StreamEv
     judge = UserAccess(rights, user, (start, types.prefix_end(start)))
     revision = event.revision if event.type == "kv.write" else event.revision - 1
     is_allowed = decide(judge.subject, SecretsOperation.READ, f"events/{event.subject}").is_allowed
-    if not is_allowed or not judge.finds(key, revision):
+    if not is_allowed or not judge.may_find(key, revision):
         return False
     record = rights.space.store.get(KEYS + key, revision=revision)
-    reads = judge.reads_at if event.type == "kv.write" else judge.reads
-    return record is not None and reads(key, record.attributes, revision)
+    may_read = judge.may_read_value if event.type == "kv.write" else judge.may_read_version
+    return record is not None and may_read(key, record.attributes, revision)
 
 
 async def check_event_start(rights: KeyRights, user: LocalUser, prefix: str, first: int) -> None:
@@ -166,7 +166,7 @@ class _UserKeys:
             shown = [
                 wire
                 for wire in item["records"]
-                if judge.reads_at(
+                if judge.may_read_value(
                     wire[WIRE_KEY], wire[WIRE_ATTRIBUTES], max(revision, wire[WIRE_MOD_REVISION])
                 )
             ]
@@ -240,7 +240,7 @@ class _UserKeys:
             more = bool(page)
             for key, _ in page:
                 position = key + b"\0"
-                if judge.finds(key[len(KEYS) :]) and (record := self._store.get(key)):
+                if judge.may_find(key[len(KEYS) :]) and (record := self._store.get(key)):
                     keys.append(key)
                     size += len(record.value)
                     if len(keys) == _DELETE_KEYS or size > READ_BYTES_MAX // 2:
@@ -311,9 +311,9 @@ class _ReadableChanges:
                 raise errors.Compacted(revision + 1)
 
     def _shows(self, judge: UserAccess, event: types.Event, revision: int) -> bool:
-        if judge.sees(event, revision):
+        if judge.may_see_event(event, revision):
             return True
-        if self._tracks_rights and judge.saw(event, revision):
+        if self._tracks_rights and judge.could_read_replaced(event, revision):
             raise errors.Compacted(revision + 1)
         return False
 

@@ -91,7 +91,7 @@ class UserTransaction:
             raise errors.TxnTooLarge(
                 f"the paths of a transaction cannot have more than {LEVELS_MAX} components in total"
             )
-        if not self._access.finds(name):
+        if not self._access.may_find(name):
             raise self._access.denied("reach", name)
         record = self._store.get(key)
         self._read_bytes += len(record.value) if record else 0

@@ -9,7 +9,7 @@ from aspenfs.chunks.core.refcounted_chunks import no_pause
 from aspenfs.features.kv.tree import attributes, listing
 from aspenfs.features.kv.tree.inodes import DirectoryInode
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
-from aspenfs.state_machine.as_of import PAGE_ROWS, AsOf, Unfinished
+from aspenfs.state_machine.history.as_of import PAGE_ROWS, AsOf, Unfinished
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import Record
 from aspenfs.stored.nodes import Node

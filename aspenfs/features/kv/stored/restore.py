@@ -13,7 +13,7 @@ from aspenfs.features.kv.tree.key_space import MARKERS
 from aspenfs.features.kv.tree.mode_age import MODE_ID, MODE_SINCE, new_mode, record_removal
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
 from aspenfs.seams import Clock
-from aspenfs.state_machine.attribution import BY, PERMISSIONS_BY
+from aspenfs.state_machine.history.attribution import BY, PERMISSIONS_BY
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import (

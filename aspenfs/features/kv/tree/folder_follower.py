@@ -14,8 +14,8 @@ from aspenfs.features.kv.tree import generations
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, Plan
 from aspenfs.features.kv.tree.key_space import MARKERS, FollowedRename, KeySpace
 from aspenfs.limits import KEY_BYTES_MAX
-from aspenfs.state_machine import folder_renames
-from aspenfs.state_machine.folder_renames import FolderRename
+from aspenfs.state_machine.key_files import folder_renames
+from aspenfs.state_machine.key_files.folder_renames import FolderRename
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.values.paths import levels

@@ -7,7 +7,7 @@ from aspenfs.features.kv.tree.key_space import MARKERS
 from aspenfs.features.kv.tree.mode_age import new_mode
 from aspenfs.features.kv.tree.namespace import removing
 from aspenfs.features.kv.tree.rights import KeyRights
-from aspenfs.state_machine.folder_times import FolderTime
+from aspenfs.state_machine.key_files.folder_times import FolderTime
 from aspenfs.state_machine.types import EQUAL, Attributes, Record, compare_mod_revision, delete, update
 
 

@@ -67,8 +67,9 @@ def was_renamed(store: Store, prefix: bytes) -> bool:
 
 def advancing(store: Store, *prefixes: bytes) -> list[Operation]:
     """Returns the operations that give these prefixes, and all below them, a new generation."""
+    # COMPAT(0.11.0): its members refuse a client's ticket that has a generation.
     if store.level < FOLDER_GENERATIONS and not store.is_only_member:
-        return []  # an older member would refuse a client's ticket that has a generation
+        return []
     values = {row_of(prefix): _digest(prefix) for prefix in prefixes}
     return [put(row, value) for row, value in values.items()]
 

@@ -15,7 +15,7 @@ working directory keeps no right.
 import os
 import stat
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, override
 
 from aspenfs import errors
 from aspenfs.features.kv.tree.attributes import directory_ownership, file_ownership, times
@@ -24,9 +24,9 @@ from aspenfs.features.kv.tree.key_space import KeySpace
 from aspenfs.features.kv.tree.listing import list_names
 from aspenfs.features.kv.tree.rights import KeyRights, directories_of, is_for_root
 from aspenfs.host.local_user import Ownership
-from aspenfs.state_machine.attribution import time_of_write
+from aspenfs.state_machine.history.attribution import time_of_write
+from aspenfs.state_machine.history.past_values import PastValue
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.types import NO_ATTRIBUTES, prefix_end
 from aspenfs.vfs.bytes_file import BytesFile
 from aspenfs.vfs.mount import Mount
@@ -49,6 +49,7 @@ class _Node(NamedTuple):
 
 
 class _ValueFile(BytesFile):
+    @override
     def describe(self) -> tuple[()]:
         return ()  # the inode names the content
 
@@ -178,13 +179,16 @@ class HistoryTree(Tree):
 
     # --- the kernel's requests ---
 
+    @override
     def timeouts_of(self, ino: int) -> tuple[float, float]:
         return 0.0, 0.0
 
+    @override
     async def top_of(self, ino: int) -> Attr:
         await self._mount.barrier()
         return await self.getattr(self.root)
 
+    @override
     async def lookup_by(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
         above = self._checked(self._node(parent))
         if above.kind == _DIRECTORY:
@@ -192,12 +196,15 @@ class HistoryTree(Tree):
         file = self._values(above).get(name)
         return self._attr(file[0] if file else self._child(above.path + b"/", name, caller))
 
+    @override
     async def lookup(self, parent: int, name: bytes) -> Attr:
         return await self.lookup_by(parent, name, None)
 
+    @override
     async def getattr(self, ino: int) -> Attr:
         return self._attr(self._node(ino), ino)
 
+    @override
     def list_names(self, ino: int, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
         node = self._checked(self._node(ino))
         if node.kind == _KEY:
@@ -205,9 +212,11 @@ class HistoryTree(Tree):
         directory = DirectoryInode(0, node.path, name_bytes_min(node.path))
         return list_names(self._space, directory, behind, limit)
 
+    @override
     async def is_immutable(self, ino: int) -> bool:
         return True
 
+    @override
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         if flags & (os.O_ACCMODE | os.O_TRUNC):
             raise errors.ReadOnly("the values in the history are read-only")
@@ -218,15 +227,18 @@ class HistoryTree(Tree):
             raise errors.Stale("this history entry is no longer available")
         return _ValueFile(content)
 
+    @override
     def forgotten(self, ino: int) -> None:
         if (node := self._nodes.pop(ino, None)) is not None:
             self._numbers.pop(node, None)
 
     # --- takeover ---
 
+    @override
     def describe(self, ino: int) -> _Node | None:
         return self._nodes.get(ino)
 
+    @override
     def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
         self._last_ino = max(self._last_ino, last_ino)
         for ino, (kind, path, owners, *rest) in described.items():
@@ -234,6 +246,7 @@ class HistoryTree(Tree):
             self._nodes[ino] = node
             self._numbers[node] = ino
 
+    @override
     def reopen(self, ino: int, description: Any) -> OpenFile:
         node = self._node(ino)
         for record, _ in self._store.last_values(KEYS + node.path):

@@ -6,15 +6,15 @@ also creates `app` and `app/db`, and deleting the last one removes them, without
 
 import zlib
 from collections.abc import AsyncIterator, Container, Hashable, Iterable, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from aspenfs.features.kv.tree import attributes
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, creation
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
 from aspenfs.features.kv.tree.listing import kept_names, list_names
 from aspenfs.lru import Lru
-from aspenfs.state_machine import folder_renames
-from aspenfs.state_machine.folder_renames import FolderRename
+from aspenfs.state_machine.key_files import folder_renames
+from aspenfs.state_machine.key_files.folder_renames import FolderRename
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import Event, Record
 from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, Change, ChangeSource, Entry, Place
@@ -80,12 +80,14 @@ class KeyChanges(ChangeSource):
             return self._own_entry(prefix, marker) if name == ITSELF else self._directory_entry(marker)
         return None if key is None else self._file_entry(self._space.store.get(key))
 
+    @override
     async def entry(self, ino: int, name: bytes) -> Entry | None:
         inode = self._inodes.by_ino.get(ino)
         if isinstance(inode, FileInode) and inode.plan:  # a new file that is not stored yet
-            return self._file_entry(inode.orphan)
+            return self._file_entry(inode.local_record)
         return self._stored_entry(ino, name)
 
+    @override
     async def names(self, ino: int) -> AsyncIterator[Sequence[bytes]]:
         position = None
         yield kept_names(self._space, self._space.directory(ino))
@@ -95,30 +97,38 @@ class KeyChanges(ChangeSource):
             if position is None:
                 return
 
+    @override
     def is_directory(self, ino: int) -> bool:
         return isinstance(self._inodes.by_ino.get(ino), DirectoryInode)
 
+    @override
     def count_watch(self, ino: int, change: int) -> None:
         inode = self._space.watched.inodes.get(ino) or self._inodes.by_ino.get(ino)
         if isinstance(inode, DirectoryInode):
             self._space.count_watch(inode, change)
 
+    @override
     def path_of(self, ino: int) -> Sequence[bytes]:
         return [level.name for level in levels(self._space.directory(ino).prefix)]
 
+    @override
     def shared_name(self, ino: int, name: bytes) -> bytes:
         return self._resolve(ino, name).key or b""
 
+    @override
     def places_of(self, ino: int) -> Iterable[Place]:
         key = self._resolve(ino, ITSELF).key
         return () if key is None else [self._place_of_key(key[len(KEYS) :])]
 
+    @override
     def opening(self) -> Iterable[int]:
         return [inode.ino for inode, open_count in self._inodes.writers.items() if open_count > 0]
 
+    @override
     def for_another_reader(self) -> ChangeSource:
         return KeyChanges(self._space)
 
+    @override
     def rename_key(self, entry: Entry) -> Hashable:
         return entry.content or None
 
@@ -133,6 +143,7 @@ class KeyChanges(ChangeSource):
         prefix, name = place_of(path)
         return self._directory_ino(prefix), name
 
+    @override
     def changes(self, revision: int, event: Event, watched: Container[int]) -> Iterator[Change]:
         key, record, previous = event
         if key.startswith(KEYS):

@@ -7,8 +7,6 @@ attribute `lock` of the target. So the locks follow in the same transaction, and
 
 Other hosts keep their inode of a replaced key, which can thus have locks under several numbers. A request is
 granted only under the current one.
-
-Older releases ignore the attribute. So below RENAMED_LOCKS a renamed key keeps its locks only on this host.
 """
 
 from collections.abc import Callable

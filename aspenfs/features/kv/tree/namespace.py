@@ -32,10 +32,10 @@ from aspenfs.features.kv.tree.key_space import (
 )
 from aspenfs.features.kv.tree.mode_age import record_removal, was_always_public
 from aspenfs.limits import SYMLINK_BYTES_MAX
+from aspenfs.state_machine.key_files.swap_files import swap_mark
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.merge import changed_attributes
 from aspenfs.state_machine.retry import Retry
-from aspenfs.state_machine.swap_files import swap_mark
 from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
@@ -151,14 +151,14 @@ async def _make(
     if result is None:
         return None
     inode = creation.inodes.get(result.revision)
-    if inode is not None and (record := space.record(inode) or inode.orphan) is not None:
+    if inode is not None and (record := space.record(inode) or inode.local_record) is not None:
         return inode, record  # it has followed any rename since
     record = space.store.get(key)
     if record is not None and record.create_revision == result.revision:
         return space.inodes.file(key, record), record
     # Others have removed it since. The creation has succeeded, so the caller gets an unlinked file.
     record = Record(value, result.revision, result.revision, 1, 0, 0, changed_attributes({}, attributes))
-    return space.inodes.vanished(record), record
+    return space.inodes.removed_file(record), record
 
 
 async def make_directory(
@@ -210,7 +210,7 @@ async def unlink(space: KeySpace, parent: int, name: bytes) -> None:
         if await space.commit(together(change, moved, parent_change, guarding_locks())) is not None:
             # The file may be open, so its content is kept as long as the kernel knows the inode.
             if space.inodes.files.get(key) is inode:
-                space.inodes.orphan(key, record)
+                space.inodes.unlink(key, record)
             return
 
 

@@ -9,8 +9,8 @@ from aspenfs.features.kv.tree.attributes import OPENED, directory_ownership, int
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, Plan
 from aspenfs.features.kv.tree.key_space import KeySpace, TxnPart, guarding_locks, no_directory, together
 from aspenfs.features.kv.tree.namespace import resolve
+from aspenfs.state_machine.key_files.swap_files import swap_mark
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.swap_files import swap_mark
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Attributes, Record, absent, put
 from aspenfs.vfs.tree import Caller
 
@@ -25,7 +25,7 @@ def plan(space: KeySpace, parent: int, name: bytes, mode: int, caller: Caller) -
     space.changes, directory.changed_ns = space.changes + 1, space.clock.time_ns()
     wanted = Plan(KEYS + key, caller.uid, caller.gid, directory.prefix, name, has_marker)
     attributes = space.owner(directory, mode, caller) | {OPENED: directory.changed_ns} | swap_mark(key)
-    return space.inodes.plan(wanted, attributes)
+    return space.inodes.provisional_file(wanted, attributes)
 
 
 def plan_again(space: KeySpace, wanted: Plan, attributes: Attributes) -> FileInode:
@@ -40,7 +40,7 @@ def plan_again(space: KeySpace, wanted: Plan, attributes: Attributes) -> FileIno
     above = directory_ownership(NO_ATTRIBUTES if marker is None else marker.attributes, space.uid, space.gid)
     if wanted.may(above, 0o3):  # write and search
         if (record := space.store.get(wanted.key)) is None:
-            if (inode := space.inodes.plan(wanted, attributes)) is not None:
+            if (inode := space.inodes.provisional_file(wanted, attributes)) is not None:
                 return inode
         elif space.inodes.suits(wanted, record):
             return space.inodes.file(wanted.key, record)

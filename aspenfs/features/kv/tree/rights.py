@@ -12,7 +12,7 @@ Otherwise a user could find the names of its keys by halving the range.
 
 If a user closes a key by chmod(2), that does not reach the history of the key's former name, nor that of an
 editor's copy. So only root sees those among a key's last values. A watch must not lose the events of renamed
-keys, so it follows a value to its present name and judges that (`reads_at`).
+keys, so it follows a value to its present name and judges that (`may_read_value`).
 
 A *marker* is the row with a directory's mode and owner; an implicit directory has none. A directory is named
 by its *prefix*, such as b"app/", which is empty for kv/ itself.
@@ -27,18 +27,25 @@ from itertools import takewhile
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core.decision import Decision, Listed, Subject, SubjectOfUser, decide, unrestricted
-from aspenfs.access.core.policies import copy_names
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.access.core.decision import (
+    Decision,
+    Listed,
+    Subject,
+    SubjectOfUser,
+    decide,
+    unrestricted,
+)
+from aspenfs.features.access.core.policies import copy_names
+from aspenfs.features.access.core.request import SecretsOperation
 from aspenfs.features.kv.tree.attributes import directory_ownership, file_ownership
 from aspenfs.features.kv.tree.key_space import MARKERS, KeySpace
 from aspenfs.features.kv.tree.mode_age import mode_since, removed_at
 from aspenfs.host.local_user import LocalUser, MountView, Ownership
 from aspenfs.lru import Lru
-from aspenfs.state_machine.endings import DISPLACES, Ending
+from aspenfs.state_machine.history.endings import DISPLACES, Ending
+from aspenfs.state_machine.history.past_values import PastValue
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.levels import MODE_AGES
-from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.types import NO_ATTRIBUTES, Attributes, Event, Record, prefix_end
 from aspenfs.vfs.values.paths import levels, place_of
 
@@ -46,6 +53,7 @@ CHANGES_MAX: Final = 10_000  # of directories' modes and owners, remembered to j
 _WITNESSES_MAX: Final = 16  # keys that are read to prove the age of a directory
 _RENAMES_MAX: Final = 64  # through which a version is followed; each save by Vim makes two
 _DEPARTURES_KEPT: Final = 256
+NOW: Final = 0  # in place of a revision: only the present modes and owners count
 _READ: Final = SecretsOperation.READ
 _MOUNT_ROOT: Final = Ownership(stat.S_IFDIR | 0o755, 0, 0)
 
@@ -230,6 +238,15 @@ class UserAccess:
 
     A name that the request does not give needs the right to list its directory. Raises AccessDenied if the
     user is disabled, or denied the start of the range; that ends a watch too.
+
+    Each question about reading adds to an earlier one:
+
+        may_find          the key's directories are open, now and at a revision
+        may_read_version  `may_find`, and the policy and the file's mode, then and now, allow reading
+        may_read_value    `may_read_version`, and `may_read_destination` if the value was renamed since
+        may_read_ended    `may_read_version` now, and the directories were open when the value ended
+
+    A watch uses them through `may_see_event`, and a key's history through `readable_values`.
     """
 
     def __init__(
@@ -277,15 +294,15 @@ class UserAccess:
     def directory(self, prefix: bytes) -> Ownership:
         return self._rights.ownership(self._space.marker(prefix))
 
-    def finds(self, key: bytes, revision: int = 0) -> bool:
-        """Whether the user could learn that the key exists, now and also at `revision` unless that is 0.
+    def may_find(self, key: bytes, revision: int = NOW) -> bool:
+        """Whether the user could learn that the key exists, now and also at `revision`.
         Raises Compacted if that is no longer known.
         """
         rights = self._rights
         as_directory = key + b"/"  # a key that is also a directory lies inside it
         if not (self._enters(place_of(key)[0], revision) and self._allows(as_directory, os.X_OK, revision)):
             return False
-        is_old = 0 < revision < rights.known_from
+        is_old = NOW < revision < rights.known_from
         if (
             is_old
             and rights.may_have_been_directory(as_directory, revision)
@@ -294,29 +311,31 @@ class UserAccess:
             raise errors.Compacted(rights.known_from + 1)
         return True
 
-    def reads(self, key: bytes, attributes: Attributes, revision: int) -> bool:
-        """Whether the user may see the version that a key had at `revision`. Raises as `finds`."""
+    def may_read_version(self, key: bytes, attributes: Attributes, revision: int) -> bool:
+        """Whether the user may see the version that a key had at `revision`. Raises as `may_find`."""
         if not self._view.allows(self._user, os.R_OK, self.file(attributes)):
             return False
         present = self._space.store.get(KEYS + key)
         is_open = present is None or self._view.allows(self._user, os.R_OK, self.file(present.attributes))
-        return is_open and self.by_policy(key, _READ).is_allowed and self.finds(key, revision)
+        return is_open and self.by_policy(key, _READ).is_allowed and self.may_find(key, revision)
 
-    def read_until(self, key: bytes, attributes: Attributes, ended: int) -> bool:
+    def may_read_ended(self, key: bytes, attributes: Attributes, ended: int) -> bool:
         """Whether the user could read a value of a key just before it has `ended`, and can read the key now.
         That revision may be compacted. If the modes of its directories then are unknown, the answer is no.
         """
-        directories = self._rights.directories_at(key, ended - 1) if self.reads(key, attributes, 0) else None
+        if not self.may_read_version(key, attributes, NOW):
+            return False
+        directories = self._rights.directories_at(key, ended - 1)
         return directories is not None and all(
             self._view.allows(self._user, self._wanted(prefix), owner)
             for prefix, owner in directories.items()
         )
 
-    def reads_at(self, key: bytes, attributes: Attributes, revision: int) -> bool:
-        """Like `reads`, for the value itself: the user must also be able to read it where it has gone."""
-        return self.reads(key, attributes, revision) and self.follows(key, revision)
+    def may_read_value(self, key: bytes, attributes: Attributes, revision: int) -> bool:
+        """Whether the user may read a version, both under this key and where its value has gone since."""
+        return self.may_read_version(key, attributes, revision) and self.may_read_destination(key, revision)
 
-    def follows(self, key: bytes, revision: int) -> bool:
+    def may_read_destination(self, key: bytes, revision: int) -> bool:
         """Whether the user may read a key's value of `revision` at the place where it has ended up.
 
         It follows the value through renames, and a deleted copy to its original. The caller has judged the
@@ -330,7 +349,9 @@ class UserAccess:
             if departure is None:
                 if not move_count:
                     return True
-                return present is not None and has_stayed and self.reads(key, present.attributes, 0)
+                if present is None or not has_stayed:
+                    return False
+                return self.may_read_version(key, present.attributes, NOW)
             attributes, ending = departure
             revision = ending.revision
             if ending.moved_to:
@@ -338,43 +359,44 @@ class UserAccess:
             elif originals := _originals(key):  # one that exists is preferred
                 key = max(originals, key=lambda original: self._space.head(KEYS + original) is not None)
             else:  # it was deleted here
-                return not move_count or self.read_until(key, attributes, revision)
+                return not move_count or self.may_read_ended(key, attributes, revision)
         return False
 
-    def readable(self, key: bytes, values: list[PastValue], *, is_named: bool) -> list[PastValue]:
+    def readable_values(self, key: bytes, values: list[PastValue], *, is_named: bool) -> list[PastValue]:
         """Returns those of a key's last values that the user may read; none if the newest is closed.
 
         In a range, a deleted key shows only to a user who could restore it. That is because programs leave
         copies under random names, which no later chmod(2) reaches.
         """
-        shown = [value for value in values if self._reads_value(key, value)]
+        shown = [value for value in values if self._may_read_past_value(key, value)]
         if not shown or shown[0] is not values[0]:
             return []
         is_found = is_named or not shown[0].ended or self.decide(key, SecretsOperation.UPDATE).is_allowed
         return shown if is_found else []
 
-    def _reads_value(self, key: bytes, value: PastValue) -> bool:
+    def _may_read_past_value(self, key: bytes, value: PastValue) -> bool:
         if is_for_root(key, value):
             return False
         if value.ended:
-            return self.read_until(key, value.record.attributes, value.ended)
-        return self.reads(key, value.record.attributes, 0)
+            return self.may_read_ended(key, value.record.attributes, value.ended)
+        return self.may_read_version(key, value.record.attributes, NOW)
 
-    def sees(self, event: Event, revision: int) -> bool:
+    def may_see_event(self, event: Event, revision: int) -> bool:
         """Whether a watch may show an event: the version that it has made, or else the one it has deleted."""
         key, record, previous = event
+        name = key[len(KEYS) :]
         if record is not None:
-            return self.reads_at(key[len(KEYS) :], record.attributes, revision)
-        return previous is not None and self.reads(key[len(KEYS) :], previous.attributes, revision - 1)
+            return self.may_read_value(name, record.attributes, revision)
+        return previous is not None and self.may_read_version(name, previous.attributes, revision - 1)
 
-    def saw(self, event: Event, revision: int) -> bool:
+    def could_read_replaced(self, event: Event, revision: int) -> bool:
         """Whether the user could read the version that an event has replaced, while it was the newest."""
         key, _, previous = event
         return (
             previous is not None
             and self._view.allows(self._user, os.R_OK, self.file(previous.attributes))
             and self.by_policy(key[len(KEYS) :], _READ).is_allowed
-            and self.finds(key[len(KEYS) :], revision - 1)
+            and self.may_find(key[len(KEYS) :], revision - 1)
         )
 
     def is_affected(self, prefix: bytes, revision: int) -> bool:
@@ -386,7 +408,7 @@ class UserAccess:
             for at_revision in (revision - 1, revision)
         )
         parents = directories_of(prefix)[:-1]
-        return before != after and all(self._allows(parent, self._wanted(parent), 0) for parent in parents)
+        return before != after and all(self._allows(parent, self._wanted(parent), NOW) for parent in parents)
 
     def require_range(self, start: bytes) -> None:
         """Raises AccessDenied unless the user may list the directory, or read the one key, that the request
@@ -394,7 +416,7 @@ class UserAccess:
         """
         if self._named is None:
             self.require_read(start)
-        elif not self._enters(self._named, 0):
+        elif not self._enters(self._named, NOW):
             self._by_modes(self._named, SecretsOperation.LIST, "list", False).require()
 
     def unknown_directories(self, revision: int) -> Iterator[bytes]:
@@ -422,7 +444,7 @@ class UserAccess:
         return record
 
     def _read(self, key: bytes, record: Record | None) -> Decision:
-        is_open = self.finds(key) if record is None else self.reads(key, record.attributes, 0)
+        is_open = self.may_find(key) if record is None else self.may_read_version(key, record.attributes, NOW)
         return self._by_modes(key, _READ, "read", is_open)
 
     def parent(self, key: bytes) -> bytes:
@@ -436,7 +458,7 @@ class UserAccess:
     def _removal(self, key: bytes, record: Record | None) -> Decision:
         file = self.file(record.attributes) if record else Ownership(0, self._user.uid, 0)
         is_open = self._view.allows_removal(self._user, self.directory(self.parent(key)), file)
-        return self._by_modes(key, SecretsOperation.DELETE, "delete", is_open and self.finds(key))
+        return self._by_modes(key, SecretsOperation.DELETE, "delete", is_open and self.may_find(key))
 
     def require_write(self, key: bytes, target: Ownership) -> None:
         """Raises AccessDenied unless the user may write `target`: a key's file, or the directory that is to
@@ -447,14 +469,14 @@ class UserAccess:
     def _write(self, key: bytes, target: Ownership) -> Decision:
         is_open = not stat.S_ISLNK(target.mode) and self._view.allows(self._user, os.W_OK, target)
         action = SecretsOperation.CREATE if stat.S_ISDIR(target.mode) else SecretsOperation.UPDATE
-        return self._by_modes(key, action, "write", is_open and self.finds(key))
+        return self._by_modes(key, action, "write", is_open and self.may_find(key))
 
     def denied(self, act: str, key: bytes) -> errors.AccessDenied:
         path = key.decode(errors="backslashreplace")
         return errors.AccessDenied(f"uid {self._user.uid} may not {act} {'kv/' + path!r:.200}")
 
     def _enters(self, prefix: bytes, revision: int) -> bool:
-        """Whether the user may pass a directory and those above it, now and at `revision` unless that is 0.
+        """Whether the user may pass a directory and those above it, now and at `revision`.
 
         Raises Compacted if the answer would be yes, but rests on a mode that is no longer known.
         """
@@ -464,7 +486,7 @@ class UserAccess:
         verdict = self._view.allows(self._user, os.X_OK, _MOUNT_ROOT) and all(
             self._allows(directory, self._wanted(directory), revision) for directory in path
         )
-        if verdict and revision:
+        if verdict and revision != NOW:
             is_known = all(self._rights.is_known(directory, revision) for directory in path)
             if not is_known:
                 raise errors.Compacted(self._rights.known_from + 1)
@@ -477,10 +499,10 @@ class UserAccess:
         return os.X_OK | os.R_OK if is_listed else os.X_OK
 
     def _allows(self, prefix: bytes, wanted: int, revision: int) -> bool:
-        """Whether one directory gives the user these rights, now and at `revision` unless that is 0."""
+        """Whether one directory gives the user these rights, now and at `revision`."""
         if not self._view.allows(self._user, wanted, self.directory(prefix)):
             return False
-        if not revision:
+        if revision == NOW:
             return True
         former = self._rights.ownership(self._rights.marker_at(prefix, revision))
         return self._view.allows(self._user, wanted, former)

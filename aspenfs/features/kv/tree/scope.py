@@ -90,17 +90,19 @@ class KvScope:
 
     def is_removed(self, ino: int) -> bool:
         inode = self._space.inodes.by_ino.get(ino)
-        return isinstance(inode, FileInode) and inode.orphan is not None and not (inode.key or inode.plan)
+        return (
+            isinstance(inode, FileInode) and inode.local_record is not None and not (inode.key or inode.plan)
+        )
 
     def removed_content(self, ino: int) -> Record | None:
-        return self._space.file(ino).orphan if self.is_removed(ino) else None
+        return self._space.file(ino).local_record if self.is_removed(ino) else None
 
     def removed_bytes(self, ino: int) -> int:
         """Returns the size of a removed key, whose last content stays in memory while its inode is used."""
         inode = self._space.inodes.by_ino.get(ino)
-        if not isinstance(inode, FileInode) or inode.orphan is None:
+        if not isinstance(inode, FileInode) or inode.local_record is None:
             return 0
-        parts = inode.orphan.value, *inode.orphan.attributes.values()
+        parts = inode.local_record.value, *inode.local_record.attributes.values()
         return sum(len(part) for part in parts if not isinstance(part, int))
 
     def maker_of(self, ino: int) -> bytes:
@@ -108,7 +110,7 @@ class KvScope:
         space = self._space
         inode = self._space.inodes.by_ino.get(ino)
         if isinstance(inode, FileInode):
-            record = space.record(inode) or inode.orphan
+            record = space.record(inode) or inode.local_record
         else:
             record = None if inode is None else space.marker(inode.prefix)
         maker = record and record.attributes.get(MAKER)
@@ -128,14 +130,14 @@ class KvScope:
             target = b"" if inode.target is None else b"l" + inode.target
             file = inode.created.to_bytes(8, "big") + hashlib.sha256(target).digest()[:8] + inode.key
             return self._generation(inode.key[len(KEYS) :]) + b"f" + file
-        if isinstance(inode, FileInode) and inode.plan is not None and inode.orphan is not None:
+        if isinstance(inode, FileInode) and inode.plan is not None and inode.local_record is not None:
             plan = inode.plan
-            attributes = inode.orphan.attributes.items()
+            attributes = inode.local_record.attributes.items()
             settings = {name: value for name, value in attributes if isinstance(value, int) or name == MAKER}
             fields = bytes(msgpack.packb((plan[1:], settings)))  # its place gives the key
             return self._generation(plan.prefix) + b"p" + fields
         description, record = self._unparked.get(ino, (b"", None))
-        return description if isinstance(inode, FileInode) and inode.orphan is record else b""
+        return description if isinstance(inode, FileInode) and inode.local_record is record else b""
 
     def _generation(self, path: bytes) -> bytes:
         """Returns the beginning of the description of a key or a prefix."""
@@ -168,7 +170,7 @@ class KvScope:
                 return ino
         if (record := self._space.store.get(description[1:])) is None:
             raise errors.Stale("this unlinked key is no longer kept")
-        ino = self._space.inodes.vanished(record).ino
+        ino = self._space.inodes.removed_file(record).ino
         self._unparked[ino] = description, record
         return ino
 

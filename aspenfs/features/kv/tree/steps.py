@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from aspenfs.features.kv.tree.attributes import origin_of
-from aspenfs.state_machine.endings import CONTINUES
+from aspenfs.state_machine.history.endings import CONTINUES
 from aspenfs.state_machine.merge import apply_edits
 from aspenfs.state_machine.types import Edit, Record
 

@@ -49,7 +49,7 @@ def adopt(
         _replay_deletions(space, files)
         for key, file in list(inodes.files.items()):
             _keep_if_deleted(space, key, file)
-    space.lost = {file for file in files if file.key is None and file.orphan is None}
+    space.lost = {file for file in files if file.key is None and file.local_record is None}
 
 
 def _replay_deletions(space: KeySpace, files: set[FileInode]) -> None:
@@ -70,7 +70,7 @@ def _replay_deletions(space: KeySpace, files: set[FileInode]) -> None:
             last = {event.key: event.previous for event in events}
             for file, key in keys.items():
                 if key is not None and file.key == key:
-                    inodes.orphan(key, last.get(key))
+                    inodes.unlink(key, last.get(key))
                 del deleted_at[file]
                 if next_revision := _deleted_at(store, file):  # its new key is gone too
                     deleted_at[file] = next_revision
@@ -83,7 +83,7 @@ def _keep_if_deleted(space: KeySpace, key: bytes, file: FileInode) -> None:
     head = space.head(key)
     if (head is None or head.create_revision != file.created) and (at := _deleted_at(space.store, file)):
         with suppress(errors.Compacted):
-            space.inodes.orphan(key, space.store.get(key, revision=at - 1))
+            space.inodes.unlink(key, space.store.get(key, revision=at - 1))
         prefix, name = place_of(key[len(KEYS) :])
         if (directory := space.inodes.directories.get(prefix)) is not None:
             space.mount.invalidate_name(directory.ino, name, file.ino)

@@ -12,16 +12,17 @@ from typing import Any
 import click
 
 from aspenfs import errors
-from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_bytes, print_json
 from aspenfs.console.properties import Property, declare
 from aspenfs.errors import Reason
+from aspenfs.features.access.cli.requests import ask
 from aspenfs.features.secrets.cli.completion import ApiPath
 from aspenfs.features.secrets.cli.output_file import OutputFile, output_option
-from aspenfs.host import exact_json, strict_json, user_files
+from aspenfs.formats import exact_json, strict_json
+from aspenfs.formats.text import not_text
+from aspenfs.host import user_files
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX
-from aspenfs.text import not_text
 
 _OTHER_FILES = "`aspen secrets put` and `patch` take a .env or YAML file with --from-file"
 

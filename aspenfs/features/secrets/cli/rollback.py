@@ -8,8 +8,6 @@ from typing import Any, Final
 import click
 
 from aspenfs import errors
-from aspenfs.access.cli.requests import ask
-from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures
 from aspenfs.console.rollback import (
@@ -20,6 +18,8 @@ from aspenfs.console.rollback import (
     require_one_target,
     to_option,
 )
+from aspenfs.features.access.cli.requests import ask
+from aspenfs.features.access.core.request import JSON, SecretsOperation
 from aspenfs.features.secrets.cli.completion import SecretPath
 from aspenfs.features.secrets.cli.kv import Secret
 from aspenfs.features.secrets.core.kv.rollback import SecretRollback
@@ -72,6 +72,7 @@ Examples:
 @click.pass_obj
 def rollback(
     settings: GlobalOptions,
+    *,
     path: str,
     to_ns: int | None,
     dry_run: bool,

@@ -268,6 +268,7 @@ def _rules_above(name: Path) -> Path | None:
 @_called
 @_output
 def decrypt(
+    *,
     name: str,
     extract: str | None,
     keys: Sequence[str],

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from aspenfs.access.core.engine_types import EngineType, ExposedRows
-from aspenfs.access.core.router import AccessCore
+from aspenfs.features.access.core.engine_types import EngineType, ExposedRows
+from aspenfs.features.access.core.router import AccessCore
 from aspenfs.features.secrets.core.kv import mount_options
 from aspenfs.features.secrets.core.pki import PkiEngine
 from aspenfs.features.secrets.core.plain_keys import MOUNT, PlainKeys

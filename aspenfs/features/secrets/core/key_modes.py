@@ -9,7 +9,7 @@ writing a key does not allow changing who else reads it. So a request to close s
 import stat
 from typing import Final
 
-from aspenfs.state_machine.symlinks import MODE
+from aspenfs.state_machine.key_files.symlinks import MODE
 from aspenfs.state_machine.types import Attributes, Record
 
 CREATOR: Final = "creator"  # the attribute with the uid

@@ -10,11 +10,11 @@ from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors, limits
-from aspenfs.access.core import fields
-from aspenfs.access.core.listing import names_below, raw_names
-from aspenfs.access.core.mounts import EngineMount
-from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
-from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.listing import names_below, raw_names
+from aspenfs.features.access.core.mounts import EngineMount
+from aspenfs.features.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
+from aspenfs.features.access.core.schema import NONE, ApiRoute, Fields, RouteTable
 from aspenfs.features.secrets.core.kv.rows import (
     RAW,
     Fence,
@@ -27,11 +27,11 @@ from aspenfs.features.secrets.core.kv.rows import (
     no_changes,
 )
 from aspenfs.seams import Clock
-from aspenfs.state_machine.departures import Departures
+from aspenfs.state_machine.key_files.departures import Departures
+from aspenfs.state_machine.key_files.symlinks import MODE, as_regular_file
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
-from aspenfs.state_machine.symlinks import MODE, as_regular_file
 from aspenfs.state_machine.txn import holds_for
 from aspenfs.state_machine.types import (
     EQUAL,

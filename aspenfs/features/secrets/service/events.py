@@ -8,11 +8,11 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.access.core.mounts import STORAGE_BYTES, EngineMount
-from aspenfs.access.core.router import AccessCore
-from aspenfs.access.core.storage import ENTRIES
-from aspenfs.events.core.decoder import EventDecoder
-from aspenfs.events.core.envelope import StreamEvent, subject_of
+from aspenfs.features.access.core.mounts import STORAGE_BYTES, EngineMount
+from aspenfs.features.access.core.router import AccessCore
+from aspenfs.features.access.core.storage import ENTRIES
+from aspenfs.features.events.core.decoder import EventDecoder
+from aspenfs.features.events.core.envelope import StreamEvent, subject_of
 from aspenfs.features.secrets.core.kv.rows import METADATA, VALUES
 from aspenfs.state_machine.journal import Change, JournalEntry
 

@@ -12,16 +12,17 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.router import AccessCore
-from aspenfs.access.core.tokens import personal_tokens
-from aspenfs.cluster_time import verdict_of
+from aspenfs.features.access.core.router import AccessCore
+from aspenfs.features.access.core.tokens import personal_tokens
 from aspenfs.features.secrets.core.pki import crl
 from aspenfs.features.secrets.core.pki.authority import expiry_s
 from aspenfs.features.secrets.core.pki.engine import PkiEngine
 from aspenfs.features.secrets.service.renewer import CertificateRenewer
-from aspenfs.host import conditions, recurring
-from aspenfs.host.problem import ClusterProblem
-from aspenfs.host.validity import NOTICE_S_MAX, ValidityPeriod
+from aspenfs.host.loop import recurring
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.problem import ClusterProblem
+from aspenfs.monitoring.validity import NOTICE_S_MAX, ValidityPeriod
+from aspenfs.state_machine.clocks.cluster_time import verdict_of
 
 log = logging.getLogger(__name__)
 

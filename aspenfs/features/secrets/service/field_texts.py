@@ -14,8 +14,8 @@ from ruamel.yaml import events as yaml
 
 from aspenfs import errors
 from aspenfs.crypto.sops import yaml_events
-from aspenfs.host import exact_json, strict_json
-from aspenfs.text import not_text
+from aspenfs.formats import exact_json, strict_json
+from aspenfs.formats.text import not_text
 
 _PLAIN: Final = re.compile(r"[\w/][\w./+=@%:,-]*(?<!:)")  # needs no quotes in YAML
 _COMMENT: Final = re.compile(r"[ \t]+#")

@@ -12,9 +12,9 @@ from itertools import islice
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core.policies import copy_names
-from aspenfs.access.core.router import AccessCore
 from aspenfs.control.command import Call
+from aspenfs.features.access.core.policies import copy_names
+from aspenfs.features.access.core.router import AccessCore
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.rows import METADATA
 from aspenfs.features.secrets.core.kv.versions import VersionStore

@@ -16,22 +16,23 @@ from typing import Final, NamedTuple
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.identity.index import IDENTITY
-from aspenfs.access.core.maintenance import TURN
-from aspenfs.access.core.router import AccessCore
-from aspenfs.access.core.storage import ENTRIES, MOUNT_BYTES
-from aspenfs.access.core.unsealed import SYSTEM, USERS
-from aspenfs.cluster_time import FUTURE_S, run_renewals, verdict_of
+from aspenfs.features.access.core.identity.index import IDENTITY
+from aspenfs.features.access.core.maintenance import TURN
+from aspenfs.features.access.core.router import AccessCore
+from aspenfs.features.access.core.storage import ENTRIES, MOUNT_BYTES
+from aspenfs.features.access.core.unsealed import SYSTEM, USERS
 from aspenfs.features.secrets.core.pki.authority import expiry_s
 from aspenfs.features.secrets.core.pki.engine import PkiEngine
 from aspenfs.features.secrets.core.pki.lifetime import rfc3339
 from aspenfs.features.secrets.core.pki.mount import PkiMount
 from aspenfs.features.secrets.core.pki.owned import ROWS, OwnedName
 from aspenfs.features.secrets.core.pki.renewal import Renewal
-from aspenfs.features.warnings import first_few
-from aspenfs.host import conditions, recurring
-from aspenfs.host.problem import ClusterProblem
+from aspenfs.host.loop import recurring
 from aspenfs.limits import REPORT_S
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.problem import ClusterProblem
+from aspenfs.monitoring.warnings import first_few
+from aspenfs.state_machine.clocks.cluster_time import FUTURE_S, run_renewals, verdict_of
 from aspenfs.state_machine.types import Event
 
 log = logging.getLogger(__name__)

@@ -6,12 +6,17 @@ from typing import Final, NamedTuple
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.mounts import EngineMount
-from aspenfs.access.core.policies.folders import places_in
-from aspenfs.access.core.request import NO_DATA, SecretsOperation, SecretsRequest
-from aspenfs.access.core.router import AccessCore
-from aspenfs.access.core.target import RequestTarget
-from aspenfs.access.service.rights.ports import ActionVerdict, Credential, NamedFolder, ResourceRights
+from aspenfs.features.access.core.mounts import EngineMount
+from aspenfs.features.access.core.policies.folders import places_in
+from aspenfs.features.access.core.request import NO_DATA, SecretsOperation, SecretsRequest
+from aspenfs.features.access.core.router import AccessCore
+from aspenfs.features.access.core.target import RequestTarget
+from aspenfs.features.access.service.rights.ports import (
+    ActionVerdict,
+    Credential,
+    NamedFolder,
+    ResourceRights,
+)
 from aspenfs.features.secrets.core.kv.mount_options import is_unversioned
 
 # The requests that do an action: the action, the operation, and what precedes the secret's name.

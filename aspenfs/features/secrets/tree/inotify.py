@@ -3,16 +3,16 @@
 import stat
 from collections.abc import AsyncIterator, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, override
 
 from aspenfs import errors
-from aspenfs.access.core.mounts import STORAGE_BYTES
-from aspenfs.access.core.storage import ENTRIES
+from aspenfs.features.access.core.mounts import STORAGE_BYTES
+from aspenfs.features.access.core.storage import ENTRIES
 from aspenfs.features.secrets.core.kv.rows import METADATA
 from aspenfs.features.secrets.core.plain_keys import MOUNT as PLAIN
+from aspenfs.features.secrets.tree.engines.kv import FIELDS_END
 from aspenfs.features.secrets.tree.inodes import SecretInodes
 from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
-from aspenfs.features.secrets.tree.kv import FIELDS_END
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, ChangeSource, Entry
@@ -30,6 +30,7 @@ class SecretChanges(ChangeSource):
             raise errors.NotFound(f"unknown inode {ino}")
         return f"{place[0]}/{as_text(name)}".strip("/")
 
+    @override
     async def entry(self, ino: int, name: bytes) -> Entry | None:
         try:
             view_stat = await self._inodes.find_unaudited(ino, self._path(ino, name))
@@ -40,6 +41,7 @@ class SecretChanges(ChangeSource):
         content = () if stat.S_ISDIR(view_stat.mode) else view_stat[1:4]  # size, time and version
         return Entry(0, view_stat.mode, content)
 
+    @override
     async def names(self, ino: int) -> AsyncIterator[Sequence[bytes]]:
         pager = await self._inodes.list_unaudited(ino)
         after: str | None = ""
@@ -47,21 +49,26 @@ class SecretChanges(ChangeSource):
             names, after = pager(after, PAGE_NAMES)
             yield [as_bytes(name) for name in names]
 
+    @override
     def is_directory(self, ino: int) -> bool:
         return ino in self._inodes.directories
 
+    @override
     def path_of(self, ino: int) -> Sequence[bytes]:
         return [as_bytes(name) for name in self._path(ino).split("/") if name]
 
+    @override
     def shared_name(self, ino: int, name: bytes) -> bytes:
         with suppress(errors.NotFound):
             return as_bytes(self._path(ino, name))
         return b""
 
+    @override
     def depends_on(self, ino: int, keyspaces: Container[bytes]) -> bool:
         is_plain = self.shared_name(ino, ITSELF).partition(b"/")[0] == PLAIN.path.encode()
         return ENTRIES[:2] in keyspaces or (is_plain and KEYS in keyspaces)
 
+    @override
     def before(self, events: Iterable[Event], ino: int, now: dict[bytes, Entry]) -> dict[bytes, Entry]:
         former = dict(now)
         here = self._path(ino)

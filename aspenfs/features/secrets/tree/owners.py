@@ -6,8 +6,8 @@ programs that copy owners would fail.
 
 import logging
 
+from aspenfs.features.secrets.tree.engines.kv import KvSecretsView
 from aspenfs.features.secrets.tree.key_names import as_bytes
-from aspenfs.features.secrets.tree.kv import KvSecretsView
 from aspenfs.features.secrets.tree.views import WATCHER, UserPath, Views
 from aspenfs.host.accounts import find_ids, user_name
 from aspenfs.stored.undo_commands import command_line, shell_word

@@ -7,10 +7,10 @@ that version is gone by then.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 from aspenfs import errors
-from aspenfs.access.core.audit.records import AuditRecord
+from aspenfs.features.access.core.audit.records import AuditRecord
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.values.files import Value, ValueFile
 
@@ -56,9 +56,11 @@ class Reader(FrozenFile, ValueFile):
         super().__init__(content)
         self._record = record
 
+    @override
     def describe(self) -> ReaderRecord | bytes:
         return self._record
 
+    @override
     def describe_privately(self) -> PrivateReaderRecord | None:
         return None if isinstance(self._record, bytes) else PrivateReaderRecord(self._record, self.content)
 
@@ -70,6 +72,7 @@ class Reader(FrozenFile, ValueFile):
         self._record = record
         self.content = content
 
+    @override
     async def load(self) -> Value:
         return Value(self.content)
 
@@ -88,9 +91,11 @@ class InheritedReader(ValueFile):
         self._kept = kept  # the content from a handover, in case its version is gone
         self._content: bytes | None = None
 
+    @override
     def describe(self) -> ReaderRecord:
         return self._record
 
+    @override
     def describe_privately(self) -> PrivateReaderRecord:
         return PrivateReaderRecord(self._record, self._kept if self._content is None else self._content)
 
@@ -102,9 +107,11 @@ class InheritedReader(ValueFile):
         self._record = record
         self._content = content
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         return (await self.load()).content[offset : offset + size]
 
+    @override
     async def load(self) -> Value:
         """Returns the content, which the first call reads again as the opener.
 

@@ -11,7 +11,7 @@ Both outlast a restart: the successor opens the path again for the same user whe
 """
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Any, Final, override
 
 from aspenfs import errors
 from aspenfs.vfs.buffer import Buffer
@@ -47,26 +47,32 @@ class SubmissionFile(DraftFile, RequestFile):
         self.execute = submit
         self._check_start = check_start
 
+    @override
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
         return await super().write(len(self.buffer), data)
 
+    @override
     async def check_appended(self) -> None:
         self._check_start(self.buffer.whole())
 
+    @override
     async def store(self, content: bytes) -> None:
         self.buffer.resize(0)
         await self.execute(content)
 
+    @override
     async def truncate(self, size: int) -> None:
         self.buffer.resize(min(size, len(self.buffer)))
         self._is_changed = bool(self.buffer)
 
+    @override
     async def sync(self, data_only: bool) -> None:
         """Only reports an earlier refused write. It does not submit, since more of the request may follow."""
         self.buffer.check()
 
+    @override
     def describe_privately(self) -> dict[str, Any] | None:
         if not self.buffer.is_whole or self._is_changed != bool(self.buffer):  # refused, dropped or cancelled
             return None
@@ -92,6 +98,7 @@ class ExchangeFile(RequestFile):
         self._ends = 0  # where the request ended in the file
         self._answer: bytes | None = None
 
+    @override
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
@@ -102,12 +109,14 @@ class ExchangeFile(RequestFile):
         self._ends = offset + len(data)
         return len(data)
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         if self._answer is None:
             self._answer = await self.execute(self._request.whole())
         start = offset - self._ends if offset >= self._ends else offset
         return self._answer[start : start + size]
 
+    @override
     def describe_privately(self) -> dict[str, Any] | None:
         if not self._request.is_whole:
             return None

@@ -9,20 +9,20 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.access.core.policies.policy import Acl
-from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
-from aspenfs.access.core.revision_cache import RevisionCache
-from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials, anonymous_identity
-from aspenfs.access.core.storage import EngineStorage
-from aspenfs.access.core.tokens.token_rows import UNKNOWN_TOKEN
 from aspenfs.errors import Reason
+from aspenfs.features.access.core.policies.policy import Acl
+from aspenfs.features.access.core.request import JSON, SecretsOperation, SecretsResponse
+from aspenfs.features.access.core.revision_cache import RevisionCache
+from aspenfs.features.access.core.router import AccessCore, Authorizer, CallerCredentials, anonymous_identity
+from aspenfs.features.access.core.storage import EngineStorage
+from aspenfs.features.access.core.tokens.token_rows import UNKNOWN_TOKEN
 from aspenfs.features.secrets.core.kv.mount_options import kind_of
 from aspenfs.features.secrets.tree import engine_view as areas
 from aspenfs.features.secrets.tree.empty_directories import EmptyDirectories
 from aspenfs.features.secrets.tree.engine_view import EngineView, ViewStat, directory
-from aspenfs.features.secrets.tree.kv import KvSecretsView
+from aspenfs.features.secrets.tree.engines.kv import KvSecretsView
+from aspenfs.features.secrets.tree.engines.system import SystemView
 from aspenfs.features.secrets.tree.locks import SecretLocks
-from aspenfs.features.secrets.tree.system import SystemView
 from aspenfs.features.secrets.tree.writers import (
     OpenWriters,
 )

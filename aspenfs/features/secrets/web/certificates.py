@@ -10,14 +10,14 @@ from typing import Any, Final
 import trio
 from cryptography import x509
 
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import AccessCore, Authorizer
-from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import AccessCore, Authorizer
+from aspenfs.features.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.pki.authority import expiry_s
 from aspenfs.features.secrets.core.pki.engine import PkiEngine
 from aspenfs.features.secrets.core.pki.mount import serial_path, serial_text
 from aspenfs.features.site.api import Visit
-from aspenfs.host.validity import ValidityPeriod
+from aspenfs.monitoring.validity import ValidityPeriod
 
 EXAMINED_MAX: Final = 2000  # of one engine's valid certificates, and as many expired ones
 EXPIRED_DAYS: Final = 30  # for which an expired certificate is listed

@@ -10,11 +10,13 @@ const form = document.getElementById("secret");
 const outcome = document.getElementById("copied");
 
 async function fetchValue(button) {
-  const body = new URLSearchParams({action: button.value});
+  const body = new URLSearchParams(new FormData(form));  // which names the version that the page shows
+  body.set("action", button.value);
   const answer = await fetch(form.getAttribute("action"), {method: "POST", body});
   if (answer.headers.has("content-disposition")) {
     return new TextDecoder("utf-8", {ignoreBOM: true}).decode(await answer.arrayBuffer());
   }
+  if (answer.status === 409) throw new Error("this secret has changed meanwhile, so reload the page.");
   const page = new DOMParser().parseFromString(await answer.text(), "text/html");
   if (page.querySelector("form[action='/sign-in']")) {
     location.assign("/sign-in?" + new URLSearchParams({again: 1, next: location.pathname + location.search}));

@@ -13,25 +13,22 @@ import trio
 from starlette.responses import Response
 
 from aspenfs import errors
-from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.errors import Reason
+from aspenfs.features.access.core.request import JSON, SecretsOperation
 from aspenfs.features.secrets.core.kv.field_changes import FieldChanges, listed
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
 from aspenfs.features.secrets.core.kv.versions import SecretVersion
-from aspenfs.features.secrets.web import revealing
+from aspenfs.features.secrets.web import leaving, revealing
 from aspenfs.features.secrets.web.field_rows import FieldRow, changes_in, sent_rows, stored_rows
 from aspenfs.features.secrets.web.pasted_env import read_pasted, warnings_query
 from aspenfs.features.secrets.web.places import SecretPlace, mark_of, require_recent, version_id
 from aspenfs.features.secrets.web.revealing import fields_of
 from aspenfs.features.site.api import Visit, WebPage, number, redirect
-from aspenfs.host import exact_json
+from aspenfs.formats import exact_json
 from aspenfs.state_machine.retry import Retry
 
 _STORED_ROWS: Final = 400  # on one page; each has four of the 2,000 inputs that a form may have
 _SPARE_ROWS: Final = 12  # for new fields; the page needs no script, so it unfolds them one by one
-# This turns a refused save into a GET in the browser's history, so Back opens the form and no error page.
-# A redirect would do that too, but the server would have to keep the typed values for it.
-_FORGET_POST: Final = 'history.replaceState(null, "", location.href);'
 
 
 class EditorPage:
@@ -53,8 +50,9 @@ class EditorPage:
             try:
                 return redirect(f"{place.address}?done={await self._save()}")
             except errors.AspenError as error:
-                return replace(self._page().refused(error), script=_FORGET_POST)
+                return self._page().refused(error)
         if not place.may_write(self._found):
+            place.authorizer.audit_refusal(SecretsOperation.UPDATE, place.path(place.name))
             raise errors.NotPermitted(
                 "you may not change this secret: ask an administrator to share it for writing"
             )
@@ -83,7 +81,7 @@ class EditorPage:
             "page": visit.page_number,
             "has_more": len(fields_of(version)) > self._end,
         }
-        return WebPage("secret_editor.html", self._place.heading(visit) | values)
+        return WebPage("secret_editor.html", self._place.heading(visit) | values, script=leaving.SCRIPT)
 
     def _shown(self, row: FieldRow) -> JSON:
         conceal = self._visit.concealed.add
@@ -93,6 +91,7 @@ class EditorPage:
             "field": "" if row.is_new else conceal(json.dumps(row.name)),
             "text": conceal(row.text),
             "kind": row.kind,
+            "stored_kind": row.stored_kind,
             "filled": row.filled and conceal(row.filled),
             "lines": row.text.count("\n") + 1,
             "remarks": revealing.remarks_on(row.text) if has_text else [],
@@ -107,7 +106,8 @@ class EditorPage:
                 lambda: read_pasted(form.get("text", ""), expands=bool(form.get("expand")))
             )
             return await self._store(FieldChanges(pasted.fields)) + warnings_query(pasted)
-        done = await self._store(await trio.to_thread.run_sync(changes_in, self._rows))
+        changes = await trio.to_thread.run_sync(changes_in, self._rows, await self._seen_fields())
+        done = await self._store(changes)
         return f"{done}&spaced=1" if any(row.has_stray_space for row in self._rows) else done
 
     async def _store(self, changes: FieldChanges) -> str:
@@ -140,11 +140,15 @@ class EditorPage:
 
     async def _merged(self, changes: FieldChanges, shown: JSON, newest: JSON) -> JSON:
         if self._seen and not mark_of(self._found):  # only an undelete may bring its fields back
-            self._visit.require_confirmed(
+            refusal = (
                 "this secret is deleted, so saving would drop its other fields: undelete it and save again, "
-                "or tick the box to do without them",
-                "Save only what I have typed, without the other fields",
+                "or tick the box to do without them"
             )
+            if self._found is None or self._found.version.destroyed:
+                refusal = (
+                    "this secret was erased meanwhile, with its other fields: tick the box to save it anew"
+                )
+            self._visit.require_confirmed(refusal, "Save only what I have typed, without the other fields")
             self._seen = ""
             shown = {}
         try:

@@ -1,7 +1,8 @@
 """The rows of the form that edits a secret, and the changes that a person has made in them.
 
 Row N has the inputs `text.N` and `kind.N`. That of a stored field also has `field.N`, its name as JSON, and
-`filled.N` if the form has shown its value. That of a new field has `name.N`.
+`filled.N` if the form has shown its value, or else `was.N`, its stored kind. That of a new field has
+`name.N`.
 """
 
 import hashlib
@@ -10,32 +11,41 @@ import secrets
 import string
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.access.core.request import JSON
+from aspenfs.features.access.core.request import JSON
 from aspenfs.features.secrets.core.kv.field_changes import FieldChanges
 from aspenfs.features.secrets.web.places import EDITED_BYTES_MAX
 from aspenfs.features.secrets.web.revealing import as_text
-from aspenfs.host import strict_json
+from aspenfs.formats import strict_json
 
 _PASSWORD_CHARS: Final = 32  # letters and digits, which need quotes nowhere: 190 bits
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class FieldRow:
-    """`kind` is text, json, generate or remove. `filled` is the digest of what the form has shown, if any."""
+    """`kind` is text, json, generate or remove. `filled` is the digest of what the form has shown, if any.
+
+    `stored_kind` is that of a stored value which the form has not shown.
+    """
 
     name: str = ""
     is_new: bool = False
     text: str = ""
     kind: str = "text"
     filled: str = ""
+    stored_kind: str = ""
+
+    @property
+    def is_converted(self) -> bool:
+        """Whether only the kind of a hidden value was changed, from text to JSON or back."""
+        return not self.text and {self.stored_kind, self.kind} == {"text", "json"}
 
     @property
     def is_touched(self) -> bool:
-        if self.kind in ("generate", "remove"):
+        if self.kind in ("generate", "remove") or self.is_converted:
             return True
         if self.filled:
             return _digest(self.text, self.kind) != self.filled
@@ -57,7 +67,8 @@ def stored_rows(fields: JSON, revealed: JSON) -> list[FieldRow]:
     rows = []
     room = EDITED_BYTES_MAX
     for name, value in fields.items():
-        row = FieldRow(name, kind="text" if isinstance(value, str) else "json")
+        stored_kind = "text" if isinstance(value, str) else "json"
+        row = FieldRow(name, kind=stored_kind, stored_kind=stored_kind)
         if name in revealed:
             text, is_json = as_text(value)
             kind = "json" if is_json else "text"
@@ -73,11 +84,13 @@ def sent_rows(form: Mapping[str, str]) -> list[FieldRow]:
     rows = []
     for number in (key.removeprefix("text.") for key in form if key.startswith("text.")):
         field = form.get(f"field.{number}")
+        stored_kind = form.get(f"was.{number}", "")
         row = FieldRow(
             name=field_name(field) if field else form.get(f"name.{number}", "").strip(),
             is_new=not field,
             text=form[f"text.{number}"],
-            kind=form.get(f"kind.{number}", "text"),
+            kind=form.get(f"kind.{number}", stored_kind or "text"),
+            stored_kind=stored_kind,
             filled=form.get(f"filled.{number}", ""),
         )
         if row.is_touched or not row.is_new:
@@ -93,8 +106,11 @@ def field_name(field: str) -> str:
     raise errors.InvalidArgument("the form does not specify a field")
 
 
-def changes_in(rows: Iterable[FieldRow]) -> FieldChanges:
-    """Returns the changes in the touched rows. Raises InvalidArgument, which quotes no typed text."""
+def changes_in(rows: Iterable[FieldRow], stored: JSON) -> FieldChanges:
+    """Returns the changes in the touched rows. Raises InvalidArgument, which quotes no value.
+
+    `stored` has the fields of the version that the form began with.
+    """
     written: dict[str, Any] = {}
     removed = set()
     for row in (row for row in rows if row.is_touched):
@@ -104,9 +120,18 @@ def changes_in(rows: Iterable[FieldRow]) -> FieldChanges:
             raise errors.InvalidArgument("two fields have the same name: rename the new one")
         if row.kind == "remove":
             removed.add(row.name)
+        elif row.is_converted:
+            written[row.name] = _value(replace(row, text=_stored_text(row.name, stored)))
         else:
             written[row.name] = _value(row)
     return FieldChanges(written, frozenset(removed))
+
+
+def _stored_text(name: str, stored: JSON) -> str:
+    if name not in stored:
+        raise errors.InvalidArgument(f"the value of {name!r} that this form began with is gone: type one")
+    value = stored[name]
+    return value if isinstance(value, str) else as_text(value)[0]
 
 
 def _value(row: FieldRow) -> Any:

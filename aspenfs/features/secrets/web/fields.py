@@ -11,7 +11,7 @@ from urllib.parse import quote, urlencode
 from starlette.responses import Response
 
 from aspenfs import errors
-from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.features.access.core.request import JSON, SecretsOperation
 from aspenfs.features.secrets.core.kv.versions import SecretVersion
 from aspenfs.features.secrets.web import copying, revealing
 from aspenfs.features.secrets.web.field_rows import field_name
@@ -95,17 +95,16 @@ class FieldsPage:
     async def _act(self) -> Response:
         place = self._place
         verb, _, field = self._visit.form.get("action", "").partition(":")
-        if verb in ("delete", "erase", "undelete"):
-            self._visit.shown.require_unchanged("this secret", version=self._state)
-        else:
+        if verb not in ("delete", "erase", "undelete"):
             self._visit.took_effect = False  # the other buttons only read, although some redirect
+            if not self._may_read:  # this raises, and audits the refusal
+                await revealing.read(place, self._found, **self._asked)
+        self._visit.shown.require_unchanged("this secret", version=self._state)
         match verb:
             case "reveal":
-                return self._to_page(
-                    show=await self._ticket(field), page=self._visit.page_number, **self._asked
-                )
+                return self._to_page(show=self._ticket(field), page=self._visit.page_number, **self._asked)
             case "edit":
-                return self._to_page(tab="edit", show=await self._ticket(field))
+                return self._to_page(tab="edit", show=self._ticket(field))
             case "download":
                 return await self._download(field)
             case "delete":
@@ -116,16 +115,14 @@ class FieldsPage:
                 return self._to_page(done="erased")
             case "undelete" if self._found and place.has_versions:
                 await place.request(SecretsOperation.UPDATE, "undelete", versions=[self._found.number])
-                return self._to_page(done="undeleted")
+                return self._to_page(done="undeleted", **self._asked)
         raise errors.InvalidArgument("unknown form action, so nothing was changed")
 
     def _to_page(self, **query: object) -> Response:
         return redirect(f"{self._place.address}?{urlencode(query)}")
 
-    async def _ticket(self, field: str) -> str:
+    def _ticket(self, field: str) -> str:
         """Returns the ticket that reveals one field, or all."""
-        if not self._may_read:  # this raises, and audits the refusal
-            await revealing.read(self._place, self._found, **self._asked)
         which = revealing.ALL
         if field:
             which = str(list(fields_of(self._found)).index(self._present_name(field)))

@@ -13,7 +13,7 @@ import trio
 from starlette.responses import Response
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.access.core.request import SecretsOperation
 from aspenfs.features.secrets.web.addresses import address_of
 from aspenfs.features.secrets.web.places import KeyPlace, SecretPlace
 from aspenfs.features.secrets.web.sharing import may_share

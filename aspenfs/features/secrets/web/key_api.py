@@ -2,15 +2,14 @@
 
 from starlette.routing import Route
 
-from aspenfs.access.core.router import AccessCore
-from aspenfs.access.web.token_api import PREFIX, ApiExchange, TokenApi
+from aspenfs.features.access.core.router import AccessCore
+from aspenfs.features.access.web.token_api import PREFIX, ApiExchange, TokenApi
 from aspenfs.features.kv.api import KVTree
+lazy from aspenfs.features.secrets.web import key_methods
 
 
 def route(core: AccessCore, tree: KVTree) -> Route:
     async def answer(exchange: ApiExchange) -> None:
-        from aspenfs.features.secrets.web import key_methods  # the pages are loaded for their first visitor
-
         await key_methods.answer(core, tree, exchange)
 
     return Route(f"{PREFIX}/kv/{{method}}", TokenApi(core, "POST", answer))

@@ -13,13 +13,13 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import AccessCore, Authorizer
-from aspenfs.access.core.writers import token_writer
-from aspenfs.access.web.token_api import ApiExchange, check_fields, encode
 from aspenfs.control.key_record import describe_key, login_record
 from aspenfs.errors import Reason
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import AccessCore, Authorizer
+from aspenfs.features.access.core.writers import token_writer
+from aspenfs.features.access.web.token_api import ApiExchange, check_fields, encode
 from aspenfs.features.kv.api import (
     UNREADABLE,
     Gate,
@@ -37,10 +37,10 @@ from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
 from aspenfs.features.secrets.web import folders
 from aspenfs.features.secrets.web.places import KeyPlace
 from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS, KEY_BYTES_MAX
-from aspenfs.state_machine.attribution import WritingAs
+from aspenfs.state_machine.history.attribution import WritingAs
+from aspenfs.state_machine.history.past_values import PastValue
+from aspenfs.state_machine.key_files.symlinks import MODE
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.past_values import PastValue
-from aspenfs.state_machine.symlinks import MODE
 from aspenfs.state_machine.types import Record, prefix_end
 from aspenfs.stored.actions import DELETED, RESTORED
 from aspenfs.stored.rollback import Outcome, Span

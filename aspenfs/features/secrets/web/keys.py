@@ -11,20 +11,21 @@ import trio
 from starlette.responses import Response
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation
 from aspenfs.control.key_record import describe_key
+from aspenfs.features.access.core.request import SecretsOperation
 from aspenfs.features.kv.api import KeyRollback, KVTree, all_values, check_name, no_gate
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
 from aspenfs.features.secrets.tree.key_names import as_bytes
+from aspenfs.features.secrets.web import leaving
 from aspenfs.features.secrets.web.addresses import address_of
 from aspenfs.features.secrets.web.places import EDITED_BYTES_MAX, KeyPlace
 from aspenfs.features.secrets.web.versions import result_of
 from aspenfs.features.site.api import Visit, WebPage, number, redirect
-from aspenfs.state_machine.attribution import label_of, time_of_write, writer_in
-from aspenfs.state_machine.endings import written_ns
+from aspenfs.state_machine.history.attribution import label_of, time_of_write, writer_in
+from aspenfs.state_machine.history.endings import written_ns
+from aspenfs.state_machine.history.past_values import PastValue
+from aspenfs.state_machine.key_files.symlinks import SYMLINK, TYPE
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.past_values import PastValue
-from aspenfs.state_machine.symlinks import SYMLINK, TYPE
 from aspenfs.state_machine.types import Record
 
 _BINARY: Final = re.compile(rb"[\0-\x08\x0e-\x1a]")
@@ -79,14 +80,17 @@ class KeyPage:
             past = self._store.past_values(self._key)
             rows = [self._row(value) if self._may_read(value) else None for value in past]
             return WebPage("key_history.html", values | {"rows": rows})
+        shown = _shown(self._name, now, written_ns(now)) if now else None
+        opens_editor = not shown or (self._visit.query.get("tab") == "edit" and shown["text"] is not None)
+        is_edited = "body" in self._visit.form or (may_write and opens_editor)
         values |= {
-            "now": now and _shown(self._name, now, written_ns(now)),
+            "now": shown,
+            "is_edited": is_edited,
             "is_link": now is not None and now.attributes.get(TYPE) == SYMLINK,
             "may_delete": self._authorizer.may(SecretsOperation.DELETE, self._path),
         }
-        return WebPage(
-            "key_value.html", values, 200 if now or may_write or "done" in self._visit.query else 404
-        )
+        status = 200 if now or may_write or "done" in self._visit.query else 404
+        return WebPage("key_value.html", values, status, leaving.SCRIPT if is_edited else "")
 
     def _row(self, value: PastValue) -> dict[str, Any]:
         stamp = value.stamp(self._key)

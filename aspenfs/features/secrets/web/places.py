@@ -8,11 +8,11 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.decision import decide
-from aspenfs.access.core.request import JSON, ExactPath, SecretsEngine, SecretsOperation, from_root
-from aspenfs.access.core.router import Authorizer
-from aspenfs.access.core.writers import token_writer
 from aspenfs.control.key_record import describe_key
+from aspenfs.features.access.core.decision import decide
+from aspenfs.features.access.core.request import JSON, ExactPath, SecretsEngine, SecretsOperation, from_root
+from aspenfs.features.access.core.router import Authorizer
+from aspenfs.features.access.core.writers import token_writer
 from aspenfs.features.secrets.core.kv.copies import is_copy_of
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.rows import METADATA, RAW, SecretValue, check_path
@@ -25,12 +25,12 @@ from aspenfs.features.secrets.web.addresses import address_of
 from aspenfs.features.secrets.web.entry_facts import EntryFacts
 from aspenfs.features.site.api import Visit, no_page
 from aspenfs.limits import KEY_BYTES_MAX, KIB
-from aspenfs.state_machine import history
-from aspenfs.state_machine.attribution import WritingAs
-from aspenfs.state_machine.endings import written_ns
+from aspenfs.state_machine.history import history
+from aspenfs.state_machine.history.attribution import WritingAs
+from aspenfs.state_machine.history.endings import written_ns
+from aspenfs.state_machine.history.lazy_values import LazyValues
+from aspenfs.state_machine.history.past_values import PastValue
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.lazy_values import LazyValues
-from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import prefix_end
 from aspenfs.stored.rollback import is_scratch

@@ -12,15 +12,15 @@ import trio
 from starlette.responses import Response
 
 from aspenfs import errors
-from aspenfs.access.core.audit.names import OK
-from aspenfs.access.core.audit.summary import looks_back
-from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.identity.labels import people_labels
-from aspenfs.access.core.policies.folders import extent
-from aspenfs.access.core.request import JSON, SecretsOperation
-from aspenfs.access.core.router import AccessCore
-from aspenfs.access.service.audit.paths import RECORDS_PATH
-from aspenfs.access.service.rights.rpc import POLICY_PATH
+from aspenfs.features.access.core.audit.names import OK
+from aspenfs.features.access.core.audit.summary import looks_back
+from aspenfs.features.access.core.identity.index import IdentityIndex
+from aspenfs.features.access.core.identity.labels import people_labels
+from aspenfs.features.access.core.policies.folders import extent
+from aspenfs.features.access.core.request import JSON, SecretsOperation
+from aspenfs.features.access.core.router import AccessCore
+from aspenfs.features.access.service.audit.paths import RECORDS_PATH
+from aspenfs.features.access.service.rights.rpc import POLICY_PATH
 from aspenfs.features.secrets.core.kv.rows import RAW
 from aspenfs.features.secrets.web import shares, sharing
 from aspenfs.features.secrets.web.places import SecretPlace

@@ -10,11 +10,11 @@ import re
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.features.access.core.request import JSON, SecretsOperation
 from aspenfs.features.secrets.core.kv.versions import SecretVersion
 from aspenfs.features.secrets.web.places import SecretPlace, mark_of
 from aspenfs.features.site.api import Visit
-from aspenfs.host import exact_json
+from aspenfs.formats import exact_json
 
 ALL: Final = "all"
 _ALTERED: Final = re.compile("[\0\r\ud800-\udfff]")  # by a browser, on the way through a page or a form

@@ -7,7 +7,9 @@ from typing import Final
 from starlette.responses import Response
 
 from aspenfs import errors
-from aspenfs.access.core.router import AccessCore, Authorizer
+from aspenfs.features.access.core.mounts import EngineMount
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import AccessCore, Authorizer
 from aspenfs.features.kv.api import KVTree
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
 from aspenfs.features.secrets.web import folders, readers, versions
@@ -43,6 +45,15 @@ def _mounts(core: AccessCore, authorizer: Authorizer) -> list[str]:
     )
 
 
+def _request_for(path: str, located: tuple[EngineMount, str] | None) -> tuple[SecretsOperation, str]:
+    """Returns the request of Vault's API that the page of a secret or folder stands for."""
+    is_folder = path.endswith("/")
+    if located and located[0].type == "kv" and located[0].options.get("version") != "1":
+        mount, name = located
+        path = f"{mount.path}/{'metadata' if is_folder else 'data'}/{name}"
+    return SecretsOperation.LIST if is_folder else SecretsOperation.READ, path
+
+
 async def _secrets(
     site: Site, core: AccessCore, mountpoint: Callable[[], str], visit: Visit
 ) -> WebPage | Response:
@@ -54,6 +65,7 @@ async def _secrets(
     if located is None or located[0].path not in usable:
         below = [f"{mount}/" for mount in usable if mount.startswith(path)]
         if path and not below:
+            authorizer.audit_refusal(*_request_for(path, located))
             raise errors.NotPermitted("nothing at this path is shared with you")
         if len(below) == 1:
             return redirect(address_of(below[0], "secrets"))

@@ -8,13 +8,13 @@ from contextlib import suppress
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.identity.labels import people_labels
-from aspenfs.access.core.identity.names import ENTITY, GROUP
-from aspenfs.access.core.policies.policy_store import first_grant
-from aspenfs.access.core.policies.rules import CAPABILITIES
-from aspenfs.access.core.request import JSON, SecretsOperation
-from aspenfs.access.core.router import AccessCore, Authorizer
-from aspenfs.access.service.holders import names_for
+from aspenfs.features.access.core.identity.labels import people_labels
+from aspenfs.features.access.core.identity.names import ENTITY, GROUP
+from aspenfs.features.access.core.policies.policy_store import first_grant
+from aspenfs.features.access.core.policies.rules import CAPABILITIES
+from aspenfs.features.access.core.request import JSON, SecretsOperation
+from aspenfs.features.access.core.router import AccessCore, Authorizer
+from aspenfs.features.access.service.holders import names_for
 from aspenfs.features.secrets.web.places import SecretPlace
 
 

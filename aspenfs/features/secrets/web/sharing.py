@@ -6,14 +6,14 @@ from typing import Final
 from urllib.parse import urlencode
 
 from aspenfs import errors
-from aspenfs.access.core.identity.built_in import ADMINISTRATORS
-from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.identity.names import GROUP
-from aspenfs.access.core.logins.users import UnixUsers
-from aspenfs.access.core.policies.folders import as_typed
-from aspenfs.access.core.policies.policy_store import first_grant
-from aspenfs.access.core.request import JSON, SecretsOperation
-from aspenfs.access.core.router import Authorizer
+from aspenfs.features.access.core.identity.built_in import ADMINISTRATORS
+from aspenfs.features.access.core.identity.index import IdentityIndex
+from aspenfs.features.access.core.identity.names import GROUP
+from aspenfs.features.access.core.logins.users import UnixUsers
+from aspenfs.features.access.core.policies.folders import as_typed
+from aspenfs.features.access.core.policies.policy_store import first_grant
+from aspenfs.features.access.core.request import JSON, SecretsOperation
+from aspenfs.features.access.core.router import Authorizer
 from aspenfs.features.secrets.web.places import SecretPlace
 from aspenfs.features.site.api import Visit
 

@@ -6,7 +6,7 @@ import trio
 from starlette.responses import Response
 
 from aspenfs import errors
-from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.features.access.core.request import JSON, SecretsOperation
 from aspenfs.features.secrets.core.kv.field_changes import FieldChanges
 from aspenfs.features.secrets.core.kv.rollback import SecretRollback
 from aspenfs.features.secrets.core.kv.rows import SecretValue

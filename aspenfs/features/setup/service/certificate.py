@@ -16,13 +16,16 @@ import trio
 from cryptography import x509
 
 from aspenfs import errors
-from aspenfs.access.core.logins.login_address import HTTPS_CA
-from aspenfs.access.core.router import AccessCore
-from aspenfs.cluster_time import compared
+from aspenfs.features.access.core.logins.login_address import HTTPS_CA
+from aspenfs.features.access.core.router import AccessCore
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.requests import as_root
-from aspenfs.host import conditions, identity, interfaces, presence, recurring
-from aspenfs.host.problem import ClusterProblem
+from aspenfs.host import interfaces, presence
+from aspenfs.host.loop import recurring
+from aspenfs.host.state_directory import identity
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.problem import ClusterProblem
+from aspenfs.state_machine.clocks.cluster_time import compared
 
 log = logging.getLogger(__name__)
 

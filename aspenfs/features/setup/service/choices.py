@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.host import identity
+from aspenfs.host.state_directory import identity
 
 FILE_NAME: Final = "setup.json"
 

@@ -1,11 +1,11 @@
 """The choices of `aspen setup` that outlast its run, for `aspen config`."""
 
-from aspenfs.access.core.router import AccessCore
+from aspenfs.features.access.core.router import AccessCore
 from aspenfs.features.resources import Resources
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.requests import change_row
 from aspenfs.features.setup.service.rpc import SHARED_ROW
-from aspenfs.host.setting import Setting, settings_of
+from aspenfs.monitoring.setting import Setting, settings_of
 
 
 async def host_settings(resources: Resources) -> list[Setting]:

@@ -13,12 +13,12 @@ import json
 from typing import Final
 
 from aspenfs import errors, limits
-from aspenfs.access.core.request import JSON
-from aspenfs.access.core.router import AccessCore
-from aspenfs.access.core.storage import ENTRIES
-from aspenfs.access.core.unsealed import SYSTEM
 from aspenfs.cluster.peers import tickets
 from aspenfs.crypto.age.keys import recipient as parse_recipient
+from aspenfs.features.access.core.request import JSON
+from aspenfs.features.access.core.router import AccessCore
+from aspenfs.features.access.core.storage import ENTRIES
+from aspenfs.features.access.core.unsealed import SYSTEM
 from aspenfs.features.setup.service.openers import opener_path
 from aspenfs.features.setup.service.requests import as_root, change_row
 from aspenfs.state_machine.types import Operation, delete

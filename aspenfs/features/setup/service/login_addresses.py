@@ -15,10 +15,10 @@ from urllib.parse import urlsplit
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.logins.login_address import HTTPS_CA, LoginAddress
-from aspenfs.access.core.request import JSON
-from aspenfs.access.core.router import AccessCore
 from aspenfs.cluster.peers.addresses import PeerAddress
+from aspenfs.features.access.core.logins.login_address import HTTPS_CA, LoginAddress
+from aspenfs.features.access.core.request import JSON
+from aspenfs.features.access.core.router import AccessCore
 from aspenfs.features.resources import Resources, ServedCertificate
 from aspenfs.features.setup.service import choices
 from aspenfs.host.loopback import is_loopback

@@ -10,8 +10,8 @@ from typing import Final
 
 import trio
 
-from aspenfs.access.core.router import AccessCore
 from aspenfs.cluster.members import manager
+from aspenfs.features.access.core.router import AccessCore
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.requests import as_root
 

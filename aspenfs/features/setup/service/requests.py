@@ -6,9 +6,9 @@ from contextlib import suppress
 from typing import Any
 
 from aspenfs import errors
-from aspenfs.access.core.request import JSON, SecretsOperation
-from aspenfs.access.core.router import AccessCore, CallerCredentials
-from aspenfs.access.core.unsealed import SYSTEM
+from aspenfs.features.access.core.request import JSON, SecretsOperation
+from aspenfs.features.access.core.router import AccessCore, CallerCredentials
+from aspenfs.features.access.core.unsealed import SYSTEM
 from aspenfs.state_machine.retry import Retry
 
 

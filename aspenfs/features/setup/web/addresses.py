@@ -2,9 +2,9 @@
 
 from starlette.routing import BaseRoute, Route
 
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import AccessCore
-from aspenfs.access.web.token_api import PREFIX, ApiExchange, TokenApi, encode
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import AccessCore
+from aspenfs.features.access.web.token_api import PREFIX, ApiExchange, TokenApi, encode
 from aspenfs.features.setup.service.login_addresses import LoginAddresses
 
 

@@ -10,12 +10,12 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.features.resources import Resources
 from aspenfs.features.site.web.cluster_api import shown_conditions
 from aspenfs.features.site.web.visit import Visit, WebPage, no_page
-from aspenfs.host.conditions import Condition
+from aspenfs.monitoring.conditions import Condition
 
 PANEL_S: Final = 5  # longer than a panel waits for a silent member
 _READ: Final = SecretsOperation.READ

@@ -9,11 +9,11 @@ import trio
 from starlette.routing import Route
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import AccessCore, Authorizer
-from aspenfs.access.web.token_api import PREFIX, ApiExchange, TokenApi, encode
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import AccessCore, Authorizer
+from aspenfs.features.access.web.token_api import PREFIX, ApiExchange, TokenApi, encode
 from aspenfs.features.resources import Resources
-from aspenfs.host.conditions import Condition
+from aspenfs.monitoring.conditions import Condition
 
 MAJORITY_S: Final = 3  # sign-in, the cluster's page and this route wait so long for a barrier
 _OF_CLUSTER: Final = ("name", "leader", "term", "revision", "upgrade")
@@ -28,12 +28,22 @@ def route(resources: Resources) -> Route:
 async def shown_conditions(
     core: AccessCore, conditions: Iterable[Condition], caller: Authorizer | None
 ) -> list[dict[str, object]]:
-    """Returns the fields of each condition, with its details only if the caller may read its subject."""
-    shown = []
+    """Returns the fields of each condition for a page. `is_report` marks one that its member reports about
+    itself, whose texts call that member "this node".
+    """
+    readable = await _readable(core, conditions, caller)
+    return [condition.fields() | {"is_report": bool(condition.node)} for condition in readable]
+
+
+async def _readable(
+    core: AccessCore, conditions: Iterable[Condition], caller: Authorizer | None
+) -> list[Condition]:
+    """Returns each condition, with its details only if the caller may read its subject."""
+    readable = []
     for condition in conditions:
         may_read = condition.subject and caller and await _may_read(core, caller, condition.subject)
-        shown.append((condition if may_read else condition.public()).fields())
-    return shown
+        readable.append(condition if may_read else condition.public())
+    return readable
 
 
 async def _may_read(core: AccessCore, caller: Authorizer, subject: str) -> bool:
@@ -51,9 +61,10 @@ async def _answer(resources: Resources, core: AccessCore, exchange: ApiExchange)
         await core.store.barrier()
     caller = await core.admit(exchange.credentials, "cluster")
     status = resources.status()
+    conditions = await _readable(core, resources.conditions(), caller)
     result = {name: status.get(name) for name in _OF_CLUSTER} | {
         "healthy": not status["problems"],
-        "conditions": await shown_conditions(core, resources.conditions(), caller),
+        "conditions": [condition.fields() for condition in conditions],
         "members": [{name: row.get(name) for name in _OF_MEMBER} for row in status["members"]],
     }
     await exchange.write(encode({"items": [], "result": result}) + b"\n")

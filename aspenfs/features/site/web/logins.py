@@ -10,11 +10,11 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from aspenfs import errors
-from aspenfs.access.core.logins.challenge import token_in
-from aspenfs.access.core.logins.jwt.method import JwtMethod
-from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
-from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.errors import Reason
+from aspenfs.features.access.core.logins.challenge import token_in
+from aspenfs.features.access.core.logins.jwt.method import JwtMethod
+from aspenfs.features.access.core.request import JSON, SecretsOperation, SecretsResponse
+from aspenfs.features.access.core.router import AccessCore, CallerCredentials
 from aspenfs.features.site.web.visit import Visit
 
 CALLBACK: Final = "sign-in/oidc/"  # and the name of the mount
@@ -98,7 +98,7 @@ class PageLogins:
         data = {"state": visit.query.get("state", ""), "code": visit.query["code"], "client_nonce": nonce}
         return token_in(await self._request(visit, SecretsOperation.READ, f"{mount}/oidc/callback", data))
 
-    async def revoke(self, visit: Visit, token: str) -> None:
+    async def revoke(self, visit: Visit, token: str, *, is_replaced: bool) -> None:
         """Revokes the token of a login, whatever its policies, and also that of a suspended person.
 
         Raises Sealed or a ClusterError if the token stays valid.
@@ -109,7 +109,8 @@ class PageLogins:
         if stored is None or not stored.token.accessor:
             return  # it has ended, or is a batch token, which is not stored
         with suppress(errors.AccessDenied):  # it has ended meanwhile
-            await self._secrets.revoke_own(await tokens.identity_of(stored.token, token, visit.peer.remote))
+            identity = await tokens.identity_of(stored.token, token, visit.peer.remote)
+            await self._secrets.revoke_own(identity, is_replaced=is_replaced)
 
     async def _request(self, visit: Visit, verb: SecretsOperation, below: str, data: JSON) -> SecretsResponse:
         caller = CallerCredentials(remote=visit.peer.remote, user_agent=visit.user_agent)

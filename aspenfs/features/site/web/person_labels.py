@@ -10,10 +10,10 @@ from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.identity.labels import people_labels
-from aspenfs.access.core.router import AccessCore, CallerCredentials
-from aspenfs.access.service.holders import names_for
+from aspenfs.features.access.core.identity.index import IdentityIndex
+from aspenfs.features.access.core.identity.labels import people_labels
+from aspenfs.features.access.core.router import AccessCore, CallerCredentials
+from aspenfs.features.access.service.holders import names_for
 from aspenfs.features.site.web.initials import initials_of
 
 _MARKED: Final = re.compile(rb'<bdi class="person">([\w.-]{1,50})</bdi>')

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import jinja2
 
-from aspenfs.host import installation_guard
 from aspenfs.host.cpu_budget import CpuBudget
+from aspenfs.host.installation import installation_guard
 from aspenfs.limits import MIB
 
 IDLE_S: Final = 600  # then the host gets its memory back

@@ -14,7 +14,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.host import children, python_child
+from aspenfs.host.processes import children, python_child
 
 log = logging.getLogger(__name__)
 

@@ -27,7 +27,7 @@ from typing import Final
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from aspenfs.access.core.seal.keyring import SALT_BYTES, RowKeys
+from aspenfs.features.access.core.seal.keyring import SALT_BYTES, RowKeys
 from aspenfs.seams import Clock, Entropy
 
 SESSION_S: Final = 7 * 24 * 3600  # unless the token ends earlier

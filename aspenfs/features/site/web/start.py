@@ -6,14 +6,14 @@ Each panel examines a bounded number of rows, so that the page is as fast in a l
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.identity.names import ENTITY
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import AccessCore, Authorizer
+from aspenfs.features.access.core.identity.index import IdentityIndex
+from aspenfs.features.access.core.identity.names import ENTITY
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import AccessCore, Authorizer
 from aspenfs.features.site.web.cluster import Panel, caller_of, fill_panels
 from aspenfs.features.site.web.cluster_api import shown_conditions
 from aspenfs.features.site.web.visit import Visit, WebPage
-from aspenfs.host.conditions import Condition
+from aspenfs.monitoring.conditions import Condition
 
 _MEMBERS_ADVISED: Final = 3  # the fewest that survive the loss of one
 

@@ -15,8 +15,8 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from aspenfs import errors
-from aspenfs.access.core.logins.login_address import LoginAddress
-from aspenfs.access.core.router import AccessCore
+from aspenfs.features.access.core.logins.login_address import LoginAddress
+from aspenfs.features.access.core.router import AccessCore
 from aspenfs.features.site.web.forms import ShownState
 from aspenfs.limits import HTTP_QUERY_FIELDS_MAX
 from aspenfs.web.connection import HttpPeer
@@ -25,14 +25,14 @@ from aspenfs.web.worker import client_of
 ROWS: Final = 50  # on one page of a list
 PAGES_MAX: Final = 2000  # of one list: a late page costs as much as all pages before it
 _STATUS: Final = (
-    ((errors.InvalidArgument, errors.NameTooLong, errors.IsADirectory), 400),
+    ((errors.InvalidArgument, errors.NameTooLong, errors.IsADirectory, errors.NotADirectory), 400),
     ((errors.AccessDenied,), 401),
     ((errors.NotPermitted, errors.ReadOnly), 403),
     ((errors.NotFound,), 404),
-    ((errors.Conflict, errors.Stale, errors.AlreadyExists), 409),
+    ((errors.Conflict, errors.Stale, errors.AlreadyExists, errors.DirectoryNotEmpty), 409),
     ((errors.TooLarge, errors.TxnTooLarge), 413),
     ((errors.NotSupported, errors.UpgradeNeeded), 501),
-    ((errors.NoSpace,), 507),
+    ((errors.NoSpace, errors.QuotaExceeded), 507),
 )
 
 

@@ -28,9 +28,9 @@ from aspenfs.console.properties import Property, declare
 from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import print_table
 from aspenfs.errors import AspenError, Reason
-from aspenfs.host.times import parse_time_ns
+from aspenfs.formats.text import json_bytes
+from aspenfs.formats.times import parse_time_ns
 from aspenfs.stored.actions import ADDED, DIFFERS, LEASED, MODIFIED, REMOVED, RENAMED, SKIPPED
-from aspenfs.text import json_bytes
 
 _PATHS_HELP: Final = "A path must be in this host's mount, or begin with files/, kv/ or forge/."
 _NAMES_HELP: Final = (

@@ -1,4 +1,4 @@
-"""Lists, finds, takes and deletes snapshots. Each is one row (`state_machine/snapshots.py`).
+"""Lists, finds, takes and deletes snapshots. Each is one row (`state_machine/history/snapshots.py`).
 
 Row: v/n, name -> msgpack of its time in ns and the period of the schedule that has taken it, or "".
 """
@@ -12,13 +12,13 @@ from typing import Final
 import msgpack
 
 from aspenfs import errors
-from aspenfs.cluster_time import agreed_clock
 from aspenfs.errors import Reason
-from aspenfs.host.times import parse_time_ns
+from aspenfs.formats.times import parse_time_ns
 from aspenfs.seams import Clock
-from aspenfs.state_machine.as_of import Snapshot
+from aspenfs.state_machine.clocks.cluster_time import agreed_clock
+from aspenfs.state_machine.history.as_of import Snapshot
+from aspenfs.state_machine.history.snapshots import DELETED, LEVEL, NAMED, list_key
 from aspenfs.state_machine.keys import pack_u64
-from aspenfs.state_machine.snapshots import DELETED, LEVEL, NAMED, list_key
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import (
     EQUAL,

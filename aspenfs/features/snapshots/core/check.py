@@ -3,10 +3,9 @@
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from aspenfs.features.check import Problem
 from aspenfs.features.snapshots.core.catalog import unpack
-from aspenfs.state_machine import snapshots
-from aspenfs.state_machine.snapshots import (
+from aspenfs.state_machine.history import snapshots
+from aspenfs.state_machine.history.snapshots import (
     DELETED,
     KEPT,
     KEPT_AT,
@@ -19,6 +18,7 @@ from aspenfs.state_machine.snapshots import (
 )
 from aspenfs.state_machine.state import Scannable
 from aspenfs.state_machine.types import Record, delete, prefix_end
+from aspenfs.stored.check import Problem
 
 
 def chunks_of(key: bytes, record: Record) -> Sequence[bytes]:

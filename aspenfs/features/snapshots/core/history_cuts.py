@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import msgpack
 
-from aspenfs.state_machine.snapshots import HISTORY_CUT
+from aspenfs.state_machine.history.snapshots import HISTORY_CUT
 from aspenfs.state_machine.types import RowLookup
 
 

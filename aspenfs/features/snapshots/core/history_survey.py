@@ -21,7 +21,7 @@ from aspenfs.chunks.core.references import count_in
 from aspenfs.chunks.core.rows import CHUNK_PREFIX, EXTENT_PREFIX
 from aspenfs.features.snapshots.core.history_forgetting import Forgetting, KeptRow
 from aspenfs.features.snapshots.core.space import kept_between
-from aspenfs.state_machine.snapshots import FORGETTABLE, Kept, is_held, is_in_moments, kept_key
+from aspenfs.state_machine.history.snapshots import FORGETTABLE, Kept, is_held, is_in_moments, kept_key
 from aspenfs.state_machine.types import Record
 
 _ENTRIES_A_STEP: Final = 256

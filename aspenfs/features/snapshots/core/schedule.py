@@ -15,10 +15,10 @@ from typing import Final, NamedTuple
 import msgpack
 
 from aspenfs import errors
-from aspenfs.cluster_time import run_deletions, run_renewals
 from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX, Catalog
+from aspenfs.state_machine.clocks.cluster_time import run_deletions, run_renewals
+from aspenfs.state_machine.history.snapshots import KEYSPACE, NAMED
 from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
-from aspenfs.state_machine.snapshots import KEYSPACE, NAMED
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import EQUAL, Record, compare_mod_revision, delete, exists, put
 

@@ -10,7 +10,7 @@ from aspenfs.chunks.core.locations import location_in
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.chunks.core.references import count_in
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
-from aspenfs.state_machine.snapshots import Kept, holders, list_key, unpack_list
+from aspenfs.state_machine.history.snapshots import Kept, holders, list_key, unpack_list
 from aspenfs.state_machine.store import Store
 
 Pause = Callable[[], Awaitable[None]]

@@ -2,7 +2,7 @@
 
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import history, schedule
-from aspenfs.host.setting import CLUSTER, DEFAULT, Setting
+from aspenfs.monitoring.setting import CLUSTER, DEFAULT, Setting
 from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 
 

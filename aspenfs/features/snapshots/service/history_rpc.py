@@ -28,8 +28,8 @@ from aspenfs.features.snapshots.core.history_survey import chunk_length
 from aspenfs.features.snapshots.service.history_status import HistoryStatus
 from aspenfs.features.snapshots.service.rpc import param
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
+from aspenfs.state_machine.history.snapshots import holders
 from aspenfs.state_machine.levels import REMOVERS
-from aspenfs.state_machine.snapshots import holders
 from aspenfs.stored.job import shown
 
 _DELETION_WAIT_S: Final = 5.0  # a cluster deletes a removed file within a second or two, unless it is open

@@ -4,10 +4,10 @@ from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.cluster_time import run_renewals
 from aspenfs.features.files import api as files
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core.history import FileHistory
+from aspenfs.state_machine.clocks.cluster_time import run_renewals
 
 TURN_S: Final = 1.0
 # A moment is due so long before the full minute. It is then the one for "before 14:30" even if it is a little

@@ -7,10 +7,10 @@ from aspenfs import errors
 from aspenfs.features.snapshots.core.history import second_of
 from aspenfs.features.snapshots.core.history_cuts import Cause, last_cut
 from aspenfs.features.snapshots.core.history_space import HistorySpace
-from aspenfs.host import conditions
-from aspenfs.host.display import utc
+from aspenfs.formats.display import utc
 from aspenfs.limits import MIB
-from aspenfs.state_machine.snapshots import HISTORY_SETTINGS
+from aspenfs.monitoring import conditions
+from aspenfs.state_machine.history.snapshots import HISTORY_SETTINGS
 
 _REACH_S_MIN: Final = 86_400
 

@@ -15,11 +15,12 @@ from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX
 from aspenfs.features.snapshots.service.history_schedule import TURN_S, HistorySchedule
 from aspenfs.features.snapshots.service.history_status import HistoryStatus
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
-from aspenfs.host import conditions, recurring
 from aspenfs.host.disk import is_nearly_full
-from aspenfs.host.problem import ClusterProblem
+from aspenfs.host.loop import recurring
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.problem import ClusterProblem
+from aspenfs.state_machine.history.snapshots import KEYSPACE
 from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
-from aspenfs.state_machine.snapshots import KEYSPACE
 from aspenfs.state_machine.types import Event, Record
 
 SCHEDULE_S: Final = 2.0

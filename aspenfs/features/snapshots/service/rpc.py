@@ -38,7 +38,7 @@ from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import schedule, space
 from aspenfs.features.snapshots.service.parts import supported
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
-from aspenfs.state_machine.as_of import Snapshot
+from aspenfs.state_machine.history.as_of import Snapshot
 from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 from aspenfs.state_machine.types import absent, delete, exists, put
 from aspenfs.stored.actions import OF_RESTORES, SKIPPED, UNCHANGED

@@ -11,15 +11,15 @@ from contextlib import AbstractContextManager
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.access.cli import remote
-from aspenfs.access.cli.lasting_login import LastingLogin
-from aspenfs.access.cli.saved_logins import SavedLogin
 from aspenfs.client.connection import ControlResponse
 from aspenfs.client.topics import Received, TopicClient
 from aspenfs.console.output import Failure
+from aspenfs.features.access.cli import remote
+from aspenfs.features.access.cli.lasting_login import LastingLogin
+from aspenfs.features.access.cli.saved_logins import SavedLogin
 from aspenfs.features.topics.core import model
+from aspenfs.formats.text import from_json_bytes, json_bytes
 from aspenfs.limits import HTTP_JSON_BYTES_MAX, HTTP_JSON_VALUES_MAX, KIB, MIB, PROPOSAL_TIMEOUT_MS
-from aspenfs.text import from_json_bytes, json_bytes
 
 PAYLOAD_BYTES_MAX: Final = 1 * MIB  # in base64, it fits into one request beside a whole batch
 _WAIT_MS: Final = 5_000  # of one request for messages; a worker that is told to stop waits for its end
@@ -92,9 +92,7 @@ class LoginTopics(AbstractContextManager["LoginTopics"]):
             if failure.name == "NotFound":
                 failure.advice = "a login cannot create topics or groups: do that on a member of the cluster"
             elif failure.name == "InvalidArgument":
-                failure.advice = (
-                    "a worker that uses a login needs a competing group, and members of 0.10.0 or newer"
-                )
+                failure.advice = "a worker that uses a login needs a competing group"
             raise
         return ControlResponse(None, [{**answer, "mode": model.COMPETING}])
 

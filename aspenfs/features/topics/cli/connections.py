@@ -7,6 +7,8 @@ from typing import NamedTuple
 from aspenfs.client.topics import TopicClient, TopicConnection
 from aspenfs.console.options import GlobalOptions
 from aspenfs.features.topics.core import model
+lazy from aspenfs.features.access.cli import saved_logins
+lazy from aspenfs.features.topics.cli import by_login
 
 Connect = Callable[..., AbstractContextManager[TopicConnection]]  # takes the options of `ControlClient`
 
@@ -26,9 +28,6 @@ def entrance_of(settings: GlobalOptions) -> TopicEntrance:
     at_node = TopicEntrance(settings.client, TopicClient, model.batches)
     if settings.means_node:
         return at_node
-    from aspenfs.access.cli import saved_logins  # imported late, to keep the start fast on a member
-    from aspenfs.features.topics.cli import by_login
-
     if (login := saved_logins.load().at()) is None:
         return at_node
     shared = by_login.LoginTopics(login, settings.timeout_s)

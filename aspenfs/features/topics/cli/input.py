@@ -12,8 +12,8 @@ from aspenfs import errors
 from aspenfs.console.output import Failure, escape_bytes
 from aspenfs.features.topics.cli.messages import note
 from aspenfs.features.topics.core import model, text_encoding
+from aspenfs.formats.text import decode_text
 from aspenfs.limits import MIB
-from aspenfs.text import decode_text
 
 
 class InputRecord(NamedTuple):

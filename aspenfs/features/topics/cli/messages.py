@@ -8,7 +8,7 @@ import click
 from aspenfs import errors
 from aspenfs.client.topics import Received, TopicClient
 from aspenfs.console import output
-from aspenfs.text import json_bytes
+from aspenfs.formats.text import json_bytes
 
 
 def payload_of(link: TopicClient, message: Received) -> bytes | None:

@@ -15,9 +15,11 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import BinaryIO, Final, NoReturn
+lazy import tempfile
 
-from aspenfs.host import descendants, python_child
-from aspenfs.host.supervisor import GRACE_S, Exited, Signalled, Supervisor
+from aspenfs.host.processes import descendants, python_child
+from aspenfs.host.processes.supervisor import GRACE_S, Exited, Signalled, Supervisor
+lazy from aspenfs.host import linux
 
 _CANNOT_EXECUTE: Final = 126  # as a shell reports it
 
@@ -86,12 +88,8 @@ class CommandSupervisor:
 def _in_memory(content: bytes) -> BinaryIO:
     """Returns a file without a name that has `content`. Outside Linux it is on a disk."""
     if sys.platform == "linux":
-        from aspenfs.host import linux
-
         file = os.fdopen(linux.memfd_create("aspen"), "w+b")
     else:
-        import tempfile
-
         file = tempfile.TemporaryFile()  # noqa: SIM115 – the caller closes it
     file.write(content)
     file.seek(0)

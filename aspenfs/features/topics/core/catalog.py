@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.access.core.revision_cache import RevisionCache
+from aspenfs.features.access.core.revision_cache import RevisionCache
 from aspenfs.features.topics.core import model, rows
 from aspenfs.features.topics.core.group import ConsumerGroup, withdrawn
 from aspenfs.features.topics.core.job_rows import JobRows, StoredValues

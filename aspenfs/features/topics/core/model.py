@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
 from aspenfs import errors
+from aspenfs.formats.text import json_bytes
 from aspenfs.limits import (
     KIB,
     MIB,
@@ -18,7 +19,6 @@ from aspenfs.limits import (
     TXN_BYTES_MAX,
     TXN_OPS_MAX,
 )
-from aspenfs.text import json_bytes
 
 TOPICS_MAX: Final = 1_024  # without those for dead letters; a new leader reads them all
 PARTITIONS_MAX: Final = 100  # one transaction can write to all of them
@@ -119,7 +119,6 @@ class Published(NamedTuple):
 
     places: Sequence[tuple[int, int] | None]  # (partition, offset) of each message; None if that is unknown
     repeated: int  # how many were skipped: the first ones, and those that a queue has from another user
-    different: int = 0  # how many of those had other content, which only a leader of release 0.10.0 skips
 
 
 class TopicSettings(NamedTuple):

@@ -40,25 +40,20 @@ class PendingTxn:
         time_ns: int,
         no_space: str = "",
         *,
-        notes_overdue: bool = False,
         knows_queues: bool = False,
         may_park: bool = False,
         knows_job_times: bool = False,
-        shares_jobs: bool = False,
     ) -> None:
         """Begins an empty transaction on `state`.
 
         `now_ms` is log time and `time_ns` the wall clock. `no_space` is the store's error message if the disk
-        is full. `notes_overdue` means that all members know withdrawn dead letters, and `knows_queues` that
-        they know the rows of jobs. `may_park` means that the disk has room for those, too.
+        is full. `knows_queues` means that all members know the rows of jobs, and `may_park` that the disk has
+        room for those, too.
         `knows_job_times` means that all members can read the starts and delays that a queue stores.
-        `shares_jobs` means that a queue compares the producers of different users.
         """
         self.knows_queues = knows_queues
         self.may_park = may_park and not no_space
-        self.notes_overdue = notes_overdue
         self.knows_job_times = knows_job_times
-        self.shares_jobs = shares_jobs
         self.state = state
         self._time_ns = time_ns
         self._no_space = no_space

@@ -271,17 +271,14 @@ class Sequencer:
         self, envelopes: Sequence[RequestBatch], limit: int, no_space: str = "", *, leases_ahead: bool = True
     ) -> tuple[PendingTxn, list[BatchReply]]:
         """Evaluates the first `limit` requests of the batches. Returns the transaction and the replies."""
-        notes_overdue = self._store.level >= levels.LATE_ACKS or self._store.is_only_member
         txn = PendingTxn(
             self._store,
             self.time.now_ms(),
             self._clock.time_ns(),
             no_space,
-            notes_overdue=notes_overdue,
             knows_queues=self._store.level >= levels.QUEUES,
             may_park=self.may_park(),
             knows_job_times=self._store.level >= levels.JOB_TIMES,
-            shares_jobs=self._store.level >= levels.SHARED_JOBS or self._store.is_only_member,
         )
         replies = []
         for envelope in envelopes:

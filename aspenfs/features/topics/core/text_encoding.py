@@ -3,7 +3,7 @@
 import codecs
 from typing import Final
 
-from aspenfs.text import not_text
+from aspenfs.formats.text import not_text
 
 _WIDE_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)  # and so UTF-32 LE
 

@@ -7,7 +7,7 @@ import trio
 from aspenfs import errors
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import GroupSettings, TopicSettings
-from aspenfs.host.setting import CLUSTER, Setting, settings_of
+from aspenfs.monitoring.setting import CLUSTER, Setting, settings_of
 
 
 async def cluster_settings(topics: Topics) -> list[Setting]:

@@ -9,10 +9,9 @@ from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.job_ages import JobAges
 from aspenfs.features.topics.core.model import PENDING_MAX, TopicState, dead_topic
-from aspenfs.features.warnings import RecentLosses, first_few, format_counts, ranked_names
-from aspenfs.host import conditions
+from aspenfs.monitoring import conditions
+from aspenfs.monitoring.warnings import RecentLosses, first_few, format_counts, ranked_names
 from aspenfs.seams import Clock
-from aspenfs.state_machine import levels
 
 _UNREADABLE: Final = errors.Corrupt, errors.Diverged  # a damaged topic must not hide the others
 _FAILING_MS_MAX: Final = 3_600_000  # a shorter outage of a worker's database needs nobody
@@ -140,12 +139,7 @@ class TopicsMonitor:
         if not names:
             return []
         text = f"{PENDING_MAX:,} waiting or running messages hold up all later ones in: {first_few(names)}"
-        if self._catalog.store.level < levels.QUEUES:
-            advice = (
-                f"upgrade all members: from feature level {levels.QUEUES} on, a message holds up only its key"
-            )
-        else:
-            advice = "free some space on the leader's disk, so that waiting messages can be set aside"
+        advice = "free some space on the leader's disk, so that waiting messages can be set aside"
         return [conditions.TOPIC_GROUP_BLOCKED(text, advice, subject=conditions.HOST)]
 
     def _recently_skipped(self, groups: dict[str, dict[str, Any]]) -> dict[str, int]:

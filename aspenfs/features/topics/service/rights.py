@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Sequence
 from typing import Literal
 
-from aspenfs.access.core.decision import decide
-from aspenfs.access.core.router import AccessCore
-from aspenfs.access.service.rights.ports import ActionVerdict, Credential, ResourceRights
+from aspenfs.features.access.core.decision import decide
+from aspenfs.features.access.core.router import AccessCore
+from aspenfs.features.access.service.rights.ports import ActionVerdict, Credential, ResourceRights
 from aspenfs.features.topics.tree.tree import TopicsTree, policy_request
 
 

@@ -18,7 +18,7 @@ refused batch gets `Stale` if it is sent again after a later one.
     topic.publish
         params  messages: [{payload, key, headers, upload}], producer, sequence, delay_ms (queues only)
         answer  {places: [partition, offset] for each, or nil if another batch had it; repeated: how many
-                were skipped; different: as in `Published`, if it is not 0}
+                were skipped}
     topic.upload
         params  data (1 MiB, the last part less), upload, offset
         answer  the upload's id, for a message with an empty payload
@@ -260,8 +260,7 @@ def _caller(producer: object, client: bytes) -> bytes | None:
 
 
 def _published(result: model.Published) -> dict[str, Any]:
-    answer = {"places": result.places, "repeated": result.repeated}
-    return {**answer, "different": result.different} if result.different else answer
+    return {"places": result.places, "repeated": result.repeated}
 
 
 def _wire(message: model.StoredMessage) -> dict[str, Any]:

@@ -8,7 +8,7 @@ message would pass for a message.
 
 from collections.abc import Mapping
 from itertools import count
-from typing import Any, Final
+from typing import Any, Final, override
 
 from aspenfs import errors
 from aspenfs.features.topics.core import model
@@ -83,13 +83,16 @@ class MessageDraftFile(BufferedFile):
         super().__init__(draft.buffer)
         self._draft = draft
 
+    @override
     def describe_privately(self) -> tuple[()]:
         return ()  # the inode names the draft
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         self._draft.check()
         return await super().read(offset, size)
 
+    @override
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:

@@ -4,7 +4,7 @@ import contextlib
 import json
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, override
 
 from aspenfs import errors
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
@@ -30,9 +30,11 @@ class PayloadFile(OpenFile):
         self._chunks = chunks
         self._message = message
 
+    @override
     def describe(self) -> tuple[()]:
         return ()  # the inode names the message
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         end = min(offset + size, self._message.size)
         if not self._message.upload or offset >= end:
@@ -85,6 +87,7 @@ class NextFile(OpenFile):
         self._all_leasing = leasing
         self._opener = opener
 
+    @override
     def describe_privately(self) -> dict[str, Any]:
         return {"opener": self._opener, "delivery": self._delivery, "head": self._head, "at": self._position}
 
@@ -119,6 +122,7 @@ class NextFile(OpenFile):
             self._all_leasing.remove(done)
             done.set()
 
+    @override
     async def prepare_read(self) -> bool:
         if self._delivery is None and self._leasing is None and self._can_lease():
             done = self._leasing = self._topics.host.event()
@@ -131,6 +135,7 @@ class NextFile(OpenFile):
                 raise self._failure
         return self._delivery is not None
 
+    @override
     async def wait_readable(self) -> None:
         while True:
             with contextlib.suppress(errors.NoQuorum, errors.NotLeader):  # a worker outlasts an outage
@@ -139,6 +144,7 @@ class NextFile(OpenFile):
             timeout_s = _RETRY_S if self._can_lease() else math.inf
             await self._topics.changed(self._place.topic, timeout_s, self._place.group)
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         assert self._delivery is not None
         data = self._head[self._position : self._position + size]
@@ -170,14 +176,17 @@ class ReceiveFile(NextFile):
         self._deadline_ns = clock.monotonic_ns() + place.number * 1_000_000
         self._is_empty = False
 
+    @override
     def describe_privately(self) -> dict[str, Any]:
         return super().describe_privately() | {"deadline_ns": self._deadline_ns, "is_empty": self._is_empty}
 
+    @override
     def resume(self, description: Mapping[str, Any]) -> None:
         super().resume(description)
         self._deadline_ns = description["deadline_ns"]
         self._is_empty = description["is_empty"]
 
+    @override
     async def _head_of(self, delivery: MessageDelivery) -> bytes:
         gap = 0
         with contextlib.suppress(errors.ClusterError):  # a later delivery reports it
@@ -187,16 +196,19 @@ class ReceiveFile(NextFile):
     def _left_s(self) -> float:
         return max(0, self._deadline_ns - self._clock.monotonic_ns()) / 1e9
 
+    @override
     async def prepare_read(self) -> bool:
         if self._is_empty or await super().prepare_read():
             return True
         self._is_empty = self._leasing is None and not self._left_s()
         return self._is_empty
 
+    @override
     async def wait_readable(self) -> None:
         while not await self.prepare_read():
             timeout_s = min(self._left_s(), _RETRY_S if self._can_lease() else math.inf)
             await self._topics.changed(self._place.topic, timeout_s, self._place.group)
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         return b"" if self._is_empty else await super().read(offset, size)

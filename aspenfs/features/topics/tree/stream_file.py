@@ -9,7 +9,7 @@ that falls too far behind another gets ESTALE.
 import heapq
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, override
 
 from aspenfs import errors
 from aspenfs.features.topics.core import rows
@@ -84,6 +84,7 @@ class TopicStreamFile(OpenFile):
                 self._offsets[message.partition] = message.offset + 1
         return self._start + len(self._text)
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         if offset < self._start:
             raise errors.Stale("offset {offset} of the stream is no longer buffered")
@@ -103,6 +104,7 @@ class TopicStreamFile(OpenFile):
         self._handles += 1
         return self
 
+    @override
     async def release(self) -> None:
         self._handles -= 1
         if not self._handles:
@@ -119,13 +121,16 @@ class StreamHandle(OpenFile):
         self._opener = opener
         self._check = check
 
+    @override
     def describe_privately(self) -> Sequence[int]:
         return self._opener
 
+    @override
     async def read(self, offset: int, size: int) -> bytes:
         self._check()
         return await self._window.read(offset, size)
 
+    @override
     async def release(self) -> None:
         await self._window.release()
 

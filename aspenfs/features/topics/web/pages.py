@@ -10,8 +10,9 @@ import trio
 from starlette.exceptions import HTTPException
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
+from aspenfs.features.access.core.decision import decide
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.features.site.api import Site, SiteSection, Visit, WebPage
 from aspenfs.features.topics.core.catalog import TopicCatalog
 from aspenfs.features.topics.core.model import dead_topic
@@ -36,7 +37,10 @@ async def _answer(site: Site, catalog: TopicCatalog, secrets: AccessCore, visit:
     topic, _, group = visit.path.partition(b"/")[2].decode(errors="replace").partition("/")
     if not topic:
         return await _list(catalog, authorizer, visit)
-    if catalog.find(topic) is None or not _may_see(authorizer, topic):
+    decision = decide(authorizer.subject, SecretsOperation.READ, f"topics/{topic}")
+    if not decision.is_allowed:
+        decision.record()
+    if not decision.is_allowed or catalog.find(topic) is None:
         raise errors.NotFound("there is no such topic, or your token may not read it")
     if group:
         facts = catalog.describe_group(topic, group)

@@ -4,7 +4,7 @@ import pytest
 
 from aspenfs.features.changes.core.folding import folded
 from aspenfs.features.changes.core.lines import as_json
-from aspenfs.state_machine.attribution import Writer
+from aspenfs.state_machine.history.attribution import Writer
 from aspenfs.stored.changes import KEY, Change
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.credentials import PREFIX, ClientCredentials, decode, fingerprint
-from aspenfs.host import pasted_text
+from aspenfs.formats import pasted_text
 
 MADE = ClientCredentials("demo", "builds", "ci-1", "hvs.token", ("a:1", "[::1]:2"), (bytes(range(32)),), True)
 WORD = MADE.encode()

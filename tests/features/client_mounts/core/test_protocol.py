@@ -13,7 +13,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.cluster.peers import frames
 from aspenfs.features.client_mounts.core import protocol
-from aspenfs.features.client_mounts.service.handlers.dispatch import HANDLERS
+from aspenfs.features.client_mounts.service.member.handlers.dispatch import HANDLERS
 from aspenfs.features.client_mounts.tree import portable
 from tests.support.sizes import sized
 

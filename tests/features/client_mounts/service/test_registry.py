@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.router import CallerCredentials
+from aspenfs.features.access.core.router import CallerCredentials
 from aspenfs.features.client_mounts.core.export import Export, ExportPath
 from aspenfs.features.client_mounts.service.registry import Registry
 from tests.support.secrets.cores import Secrets

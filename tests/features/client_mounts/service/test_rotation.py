@@ -3,7 +3,7 @@
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.router import CallerCredentials
+from aspenfs.features.access.core.router import CallerCredentials
 from aspenfs.features.client_mounts.core.export import Export, ExportPath
 from aspenfs.features.client_mounts.service.registry import Registry
 from tests.support.secrets.cores import Secrets

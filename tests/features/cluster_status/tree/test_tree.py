@@ -35,7 +35,9 @@ STATUS: dict[str, Any] = {
 
 def test_each_file_says_its_part() -> None:
     async def main() -> None:
-        at = Mounted(ClusterTree(lambda: STATUS, lambda: 7, locks=lambda: [{"host": "n1", "pid": 7}]))
+        at = Mounted(
+            ClusterTree(status=lambda: STATUS, time_ns=lambda: 7, locks=lambda: [{"host": "n1", "pid": 7}])
+        )
         assert await at.names() == [
             b"events",
             b"health",
@@ -62,7 +64,9 @@ def test_each_file_says_its_part() -> None:
 def test_open_metrics_keep_their_size_although_each_request_changes_them() -> None:
     async def main() -> None:
         ticks, mount = itertools.count(step=10**10), Mock(is_open=lambda ino: True)
-        tree = ClusterTree(dict, ticks.__next__, metrics=lambda: {"x" * next(sizes): 1}, mount=mount)
+        tree = ClusterTree(
+            status=dict, time_ns=ticks.__next__, metrics=lambda: {"x" * next(sizes): 1}, mount=mount
+        )
         before = await tree.lookup(tree.root, b"metrics")
         assert (await tree.getattr(before.ino)).size == before.size
         mount.is_open = lambda ino: False
@@ -75,7 +79,7 @@ def test_open_metrics_keep_their_size_although_each_request_changes_them() -> No
 def test_files_have_the_size_of_what_was_opened_and_are_read_past_the_page_cache() -> None:
     async def main() -> None:
         status = {"revision": 1}
-        at = Mounted(ClusterTree(lambda: status, lambda: 7))
+        at = Mounted(ClusterTree(status=lambda: status, time_ns=lambda: 7))
         attr = await at.stat(b"revision")
         assert (attr.size, attr.mode) == (2, stat.S_IFREG | 0o444)
         status["revision"] = 1000
@@ -89,7 +93,7 @@ def test_files_have_the_size_of_what_was_opened_and_are_read_past_the_page_cache
 def test_size_and_time_follow_the_content_within_a_second() -> None:
     async def main() -> None:
         status, now_ns = {"revision": 1}, 7
-        at = Mounted(ClusterTree(lambda: status, lambda: now_ns))
+        at = Mounted(ClusterTree(status=lambda: status, time_ns=lambda: now_ns))
         first = await at.stat(b"revision")
         now_ns += 10**9
         assert await at.stat(b"revision") == first
@@ -105,7 +109,7 @@ def test_an_open_file_goes_on_where_it_only_grew() -> None:
     async def main() -> None:
         now_ns = 0
         told = [{"time": "1", "text": "a"}]
-        at = Mounted(ClusterTree(lambda: {"events": told}, lambda: now_ns))
+        at = Mounted(ClusterTree(status=lambda: {"events": told}, time_ns=lambda: now_ns))
         file = await at.open(b"events", os.O_RDONLY)
         assert await whole(file) == b"1  a\n"
         told.append({"time": "2", "text": "b"})
@@ -123,7 +127,7 @@ def test_an_open_file_goes_on_where_it_only_grew() -> None:
 def test_content_is_fixed_while_a_file_is_open() -> None:
     async def main() -> None:
         status = {"revision": 1}
-        at = Mounted(ClusterTree(lambda: status, lambda: 7))
+        at = Mounted(ClusterTree(status=lambda: status, time_ns=lambda: 7))
         file = await at.open(b"revision", os.O_RDONLY)
         status["revision"] = 2
         assert await whole(file, 1) == b"1\n"
@@ -134,7 +138,7 @@ def test_content_is_fixed_while_a_file_is_open() -> None:
 
 def test_nothing_can_be_changed() -> None:
     async def main() -> None:
-        at = Mounted(ClusterTree(lambda: STATUS, lambda: 7))
+        at = Mounted(ClusterTree(status=lambda: STATUS, time_ns=lambda: 7))
         for change in (
             at.create(b"x"),
             at.mkdir(b"x"),
@@ -190,7 +194,7 @@ def test_labels_of_metrics_are_escaped() -> None:
 
 def test_files_know_what_to_say_of_an_empty_status() -> None:
     async def main() -> None:
-        at = Mounted(ClusterTree(dict, lambda: 7))
+        at = Mounted(ClusterTree(status=dict, time_ns=lambda: 7))
         texts = [await at.read(name) for name in await at.names()]
         assert texts == [b"", b"unknown\n", b"-\n", b"", b"", b"", b"0\n", b"", b"{}\n", b""]
 
@@ -215,7 +219,7 @@ def test_calls_that_status_files_do_not_support_are_refused(
     error: type[Exception], call: Callable[..., Awaitable[object]]
 ) -> None:
     async def main() -> None:
-        at = Mounted(ClusterTree(lambda: STATUS, lambda: 7))
+        at = Mounted(ClusterTree(status=lambda: STATUS, time_ns=lambda: 7))
         ino = (await at.stat(b"leader")).ino
         with pytest.raises(error):
             await call(at, ino)

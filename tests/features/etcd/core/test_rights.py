@@ -3,9 +3,9 @@
 import random
 from itertools import product
 
-from aspenfs.access.core.policies.policy import Acl, AclPolicy
-from aspenfs.access.core.policies.rules import CAPABILITIES, DENY, AclRule
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.access.core.policies.policy import Acl, AclPolicy
+from aspenfs.features.access.core.policies.rules import CAPABILITIES, DENY, AclRule
+from aspenfs.features.access.core.request import SecretsOperation
 from aspenfs.features.etcd.core.rights import on_keys
 
 READ = SecretsOperation.READ

@@ -2,7 +2,7 @@
 
 import trio
 
-from aspenfs.access.service.rights.open_ports import open_ports
+from aspenfs.features.access.service.rights.open_ports import open_ports
 from aspenfs.features.etcd.service.client_urls import publish, usable
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine.memory_store import MemoryStore

@@ -6,7 +6,7 @@ import socket
 import trio
 
 from aspenfs.features.etcd.service.supervisor import EtcdSupervisor
-from aspenfs.host.ports import Ports
+from aspenfs.host.loop.ports import Ports
 from tests.support.mount.networks import free_port
 
 

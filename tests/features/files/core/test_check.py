@@ -7,7 +7,6 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
-from aspenfs.features.check import Problem
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.check import NAMES_KEPT, FilesystemCheck, unreferenced_chunks
 from aspenfs.features.files.core.damage import UndamagedRows, describe_rows, replacement_rows
@@ -15,6 +14,7 @@ from aspenfs.features.files.core.layout import DIRENT, I64, ROOT, dirent_key, ex
 from aspenfs.state_machine.keys import version_key
 from aspenfs.state_machine.state import Scannable
 from aspenfs.state_machine.types import Record, add, delete, merge, patch, put
+from aspenfs.stored.check import Problem
 from tests.support.files.volumes import MemoryChunks, Setup, run
 from tests.support.trees.subject import Mounted
 

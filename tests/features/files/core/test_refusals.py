@@ -29,7 +29,7 @@ GONE = 9999  # an inode that another node has deleted
 
 async def prepared(setup: Setup, name: str) -> SimpleNamespace:
     """A tree with the directory d, the link l and the open file f."""
-    tree = setup.tree if name == "files" else KVTree(setup.store, setup.clock)
+    tree = setup.tree if name == "files" else KVTree(store=setup.store, clock=setup.clock)
     at = Mounted(tree)
     directory, attr = await at.mkdir(b"d"), await at.create(b"f", b"data", 0o4755)
     await tree.setxattr(attr.ino, b"user.old", b"")

@@ -12,7 +12,7 @@ import trio.testing
 from aspenfs import errors
 from aspenfs.features.files.service import maintenance
 from aspenfs.features.resources import Resources
-from aspenfs.host.periodic import AFTER_FAILURE_S
+from aspenfs.host.loop.periodic import AFTER_FAILURE_S
 from tests.support.files.volumes import CALLER, Setup, run
 from tests.support.wrong_clock import a_year_ahead
 

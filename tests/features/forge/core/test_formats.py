@@ -10,8 +10,8 @@ from aspenfs.features.forge.core.formats import FORMATS, SHA1, SHA256
 from aspenfs.features.forge.core.objects import storage
 from aspenfs.features.forge.core.objects.pack_format import REF_DELTA, PackIndex
 from aspenfs.features.forge.core.ports import ROOT_USER
-from aspenfs.features.forge.service import pack_verification
-from aspenfs.features.forge.service.pack_verification import DiskSource
+from aspenfs.features.forge.service.git import pack_verification
+from aspenfs.features.forge.service.git.pack_verification import DiskSource
 from tests.support.forge.forges import Bytes
 from tests.support.forge.gits import commit, git, make
 from tests.support.forge.hosted import Hosted

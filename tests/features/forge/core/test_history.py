@@ -12,7 +12,7 @@ from aspenfs import errors
 from aspenfs.features.forge.core.history import GitHistory
 from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
-from aspenfs.features.forge.service.repository_cache import RepositoryCache
+from aspenfs.features.forge.service.git.repository_cache import RepositoryCache
 from aspenfs.limits import MIB
 from tests.support.cluster.nodes import in_trio_without_leaks
 from tests.support.forge.forges import Bytes, filled, forge, history

@@ -7,10 +7,10 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.decision import UNRESTRICTED
-from aspenfs.access.core.identity.former_names import OwnedName
-from aspenfs.access.core.policies.policy import Acl, AclPolicy
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.access.core.decision import UNRESTRICTED
+from aspenfs.features.access.core.identity.former_names import OwnedName
+from aspenfs.features.access.core.policies.policy import Acl, AclPolicy
+from aspenfs.features.access.core.request import SecretsOperation
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.policy import (
     ADMINISTRATOR,

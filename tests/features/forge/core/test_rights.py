@@ -56,7 +56,14 @@ async def test_a_stranger_does_not_learn_which_patches_exist(team):
 async def test_not_even_its_admin_renames_a_repository_out_of_a_deny_rule():
     secrets = await Secrets().init()
     store, name_rights = secrets.store, NameRights(secrets.core)
-    forge = Forge(store, ChunksHere(store), secrets.clock, FakeEntropy(), str, name_rights=name_rights)
+    forge = Forge(
+        store=store,
+        chunks=ChunksHere(store),
+        clock=secrets.clock,
+        entropy=FakeEntropy(),
+        host=str,
+        name_rights=name_rights,
+    )
     store.observe(forge.apply, (b"g/",))
     await forge.create("closed/a", ADMIN)
     await secrets("update", "sys/policies/acl/outsiders", {"policy": rule("forge/closed/*", "deny")})

@@ -5,7 +5,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from aspenfs.features import records
-from aspenfs.features.forge.core.short_urls import OWN_SEGMENTS
+from aspenfs.features.forge.core.short_urls import OWN_SEGMENTS, may_be_short_url
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.site.feature import FEATURE as SITE
 from aspenfs.vfs.spellings import repository_url
@@ -19,6 +19,11 @@ def test_the_own_segments_are_those_of_all_routes_and_pages():
     of_routes = {route.path.split("/")[1] for route in routes if hasattr(route, "path")}
     of_sections = {section.name for section in site._sections}
     assert of_routes | of_sections | {"sign-in", "sign-out", "static"} == OWN_SEGMENTS
+
+
+def test_the_pages_of_shares_take_no_short_url_and_git_takes_none_of_their_addresses():
+    assert may_be_short_url("files/app.git/info/refs")
+    assert not may_be_short_url("~files/team/app.git/info/refs")
 
 
 @pytest.mark.parametrize("path", ["forge/team/app.git", "team/app.git", "team/app"])

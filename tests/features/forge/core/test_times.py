@@ -10,7 +10,9 @@ from tests.support.wrong_clock import YEAR_NS, a_year_ahead
 @in_team
 async def test_a_member_whose_clock_is_outvoted_stores_the_time_of_the_others(team):
     clock = a_year_ahead(team.clock, voter_count=3)
-    forge = Forge(team.store, ChunksHere(team.store), clock, FakeEntropy(), str)
+    forge = Forge(
+        store=team.store, chunks=ChunksHere(team.store), clock=clock, entropy=FakeEntropy(), host=str
+    )
     forge.new_id = team.forge.new_id
     created = await forge.create("new", ADMIN)
     assert abs(created.settings.created_ns - team.clock.time_ns()) < YEAR_NS // 2

@@ -9,8 +9,8 @@ from aspenfs import errors
 from aspenfs.features.forge.core import trial_merge
 from aspenfs.features.forge.core.lfs.pointers import read_pointer
 from aspenfs.features.forge.core.tracker.revisions import PatchChanges, parse_position
+from aspenfs.features.forge.service.git.merge import GitMerger
 from aspenfs.features.forge.service.host import GitHost
-from aspenfs.features.forge.service.merge import GitMerger
 from tests.support.forge.forges import Bytes
 from tests.support.forge.gits import git, make
 from tests.support.forge.teams import BOB, FOR_MAIN, MAIN, Team

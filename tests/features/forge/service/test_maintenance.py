@@ -14,12 +14,12 @@ from aspenfs import errors
 from aspenfs.features.forge.core.tracker.issue_store import IssueStore
 from aspenfs.features.forge.feature import _figures
 from aspenfs.features.forge.service import maintenance, mirrors
+from aspenfs.features.forge.service.git.pack_cache import disk_errors
+from aspenfs.features.forge.service.git.repository_cache import TIDY_S, RepositoryCache
+from aspenfs.features.forge.service.git.scratch import scratch_in
+from aspenfs.features.forge.service.git.spool import MEMORY_BYTES_MAX, FileSpool
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.mirrors import Mirror
-from aspenfs.features.forge.service.pack_cache import disk_errors
-from aspenfs.features.forge.service.repository_cache import TIDY_S, RepositoryCache
-from aspenfs.features.forge.service.scratch import scratch_in
-from aspenfs.features.forge.service.spool import MEMORY_BYTES_MAX, FileSpool
 from aspenfs.state_machine.types import delete
 from tests.support.forge.gits import git, make
 from tests.support.forge.hosted import Hosted
@@ -148,7 +148,7 @@ def test_a_spool_on_a_full_disk_keeps_its_bytes_and_no_descriptor(
     spool = FileSpool(tmp_path)
     spool.write(0, b"kept")
     monkeypatch.setattr(
-        "aspenfs.features.forge.service.spool._write", write := Mock(side_effect=errors.NoSpace())
+        "aspenfs.features.forge.service.git.spool._write", write := Mock(side_effect=errors.NoSpace())
     )
     with pytest.raises(errors.NoSpace):
         spool.write(4, bytes(MEMORY_BYTES_MAX))

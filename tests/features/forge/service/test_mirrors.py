@@ -13,7 +13,7 @@ from aspenfs.features.forge.core.ports import ROOT_USER, RefChange
 from aspenfs.features.forge.core.refs.mirrored import BY_MIRROR
 from aspenfs.features.forge.core.refs.update import change_refs
 from aspenfs.features.forge.service import mirrors
-from aspenfs.features.forge.service.git_process import capture_git
+from aspenfs.features.forge.service.git.git_process import capture_git
 from aspenfs.features.forge.service.mirrors import Mirror
 from tests.support.forge.gits import commit, git, make
 from tests.support.forge.hosted import Hosted

@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.router import CallerCredentials
-from aspenfs.access.core.tokens import personal_tokens
+from aspenfs.features.access.core.router import CallerCredentials
+from aspenfs.features.access.core.tokens import personal_tokens
 from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.features.forge.service.accounts import sessions
 from aspenfs.features.forge.service.management import add_to_role

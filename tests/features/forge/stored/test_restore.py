@@ -17,7 +17,7 @@ from aspenfs.features.forge.core.repositories import ABANDONED_NS
 from aspenfs.features.forge.pijul.records import Change
 from aspenfs.features.forge.stored.restore import RepositoriesRestore
 from aspenfs.features.snapshots.core.catalog import Catalog
-from aspenfs.state_machine import snapshots
+from aspenfs.state_machine.history import snapshots
 from aspenfs.state_machine.state import internal
 from aspenfs.state_machine.types import prefix_end, put
 from aspenfs.stored.job import Report, Restore

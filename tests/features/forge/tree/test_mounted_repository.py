@@ -5,8 +5,8 @@ import os
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.identity import index
-from aspenfs.access.core.policies import denials
+from aspenfs.features.access.core.identity import index
+from aspenfs.features.access.core.policies import denials
 from aspenfs.features.forge.core import rows
 from aspenfs.state_machine.types import delete, put
 from tests.features.forge.paths import Paths, user

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from aspenfs.features.forge.core import rows
-from aspenfs.features.forge.service.saved_indexes import SavedIndexes
+from aspenfs.features.forge.service.git.saved_indexes import SavedIndexes
 from aspenfs.features.forge.tree.bare.own_head import OwnHeads
 from aspenfs.state_machine.types import delete_range, prefix_end
 from tests.support.forge.teams import in_team

@@ -10,7 +10,7 @@ from aspenfs.features.forge.tree.bare.config import own_settings, strip_credenti
 from aspenfs.features.forge.tree.bare.layout import CONFIG
 from aspenfs.features.forge.tree.folders import EMPTY_FOLDERS_MAX
 from aspenfs.fuse.extra_requests import RawCaller
-from aspenfs.host.callers import CALLERS
+from aspenfs.host.processes.callers import CALLERS
 from tests.features.forge.paths import Paths, user
 from tests.support.forge.teams import ADMIN, ANN, in_team
 

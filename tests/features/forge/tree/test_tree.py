@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.features.forge.service.pack_verification import index_small_pack
-from aspenfs.features.forge.service.spool import MEMORY_BYTES_MAX
+from aspenfs.features.forge.service.git.pack_verification import index_small_pack
+from aspenfs.features.forge.service.git.spool import MEMORY_BYTES_MAX
 from aspenfs.features.forge.tree.bare.local_files import ABANDONED_NS
 from aspenfs.features.forge.tree.browse.workspace import (
     DRAFTS_MAX,

@@ -15,8 +15,8 @@ from aspenfs import errors
 from aspenfs.control.command import Call
 from aspenfs.features.forge.service import tracker_rpc
 from aspenfs.features.forge.service.context import ForgeService
+from aspenfs.features.forge.service.git.merge import GitMerger
 from aspenfs.features.forge.service.host import GitHost
-from aspenfs.features.forge.service.merge import GitMerger
 from aspenfs.features.forge.web import api
 from aspenfs.host.local_user import MountView
 from aspenfs.web.connection import HttpPeer

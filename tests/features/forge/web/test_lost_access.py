@@ -1,18 +1,23 @@
-"""Transfers by HTTP whose client loses its access after they have begun."""
+"""Transfers whose client loses its access after they have begun."""
 
 import base64
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
 
-from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.service import rechecks
+from aspenfs import errors
+from aspenfs.features.access.core.identity.index import IdentityIndex
+from aspenfs.features.access.service import rechecks
 from aspenfs.features.forge.core import pkt_line
 from aspenfs.features.forge.core.refs import update
+from aspenfs.features.forge.pijul import remote
+from aspenfs.features.forge.web import authentication
 from aspenfs.features.forge.web.smart.receive_pack import PushQuarantine
+from aspenfs.web.connection import HttpPeer
 from tests.features.forge.served import Served
 from tests.support.forge.packs import commit_of, hex_of, pack_of
-from tests.support.forge.teams import MAIN, in_team
+from tests.support.forge.teams import ADMIN, MAIN, in_team
 from tests.support.secrets.people import rule
 from tests.support.waiting import until
 
@@ -128,3 +133,29 @@ async def test_a_refused_push_leaves_no_pack(team, tmp_path, monkeypatch, loss):
     answer = await served(PUSH, pkt_line.line(line.encode()) + pkt_line.FLUSH + pack_of(*objects))
     assert "ng refs/heads/new" in answer
     assert not team.repository.packs
+
+
+@pytest.mark.parametrize("line", [b"id main\n", b"state main\n", b"changelist main 0\n"])
+@in_team
+async def test_a_pijul_session_lists_nothing_after_its_access_has_ended(team, tmp_path, monkeypatch, line):
+    served = await served_to_ann(team, tmp_path, monkeypatch)
+    repository = await team.forge.create("p", ADMIN, kind="pijul", readers=["@leads"])
+    visitor = await authentication.identify(served.service, HttpPeer(), served.secrets.root_token)
+
+    async def read_line(_):
+        if session.write.called:
+            await served.secrets("update", *LOSSES["may not change"])
+        return line if session.write.call_count < 2 else b""
+
+    session = Mock(read_line=read_line, write=AsyncMock())
+    with pytest.raises(errors.NotPermitted, match="any more"):
+        await remote.converse(session, visitor, repository)
+    assert session.write.call_count == 1
+
+
+@in_team
+async def test_a_stranger_who_would_change_a_repository_is_asked_for_a_token(team, tmp_path, monkeypatch):
+    served = await served_to_ann(team, tmp_path, monkeypatch)
+    stranger = await authentication.identify(served.service, HttpPeer(), None)
+    with pytest.raises(errors.AccessDenied, match="a token is required"):  # git prompts only after a 401
+        stranger.changer(team.repository)

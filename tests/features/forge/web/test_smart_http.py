@@ -10,13 +10,13 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.tokens.token_rows import Token
 from aspenfs.control.command import Call
+from aspenfs.features.access.core.tokens.token_rows import Token
 from aspenfs.features.forge.core import pkt_line
 from aspenfs.features.forge.core.history import GitHistory
 from aspenfs.features.forge.core.objects.pack_format import BLOB
 from aspenfs.features.forge.service import mirrors
-from aspenfs.features.forge.service.repository_cache import RepositoryCache
+from aspenfs.features.forge.service.git.repository_cache import RepositoryCache
 from aspenfs.features.forge.service.rpc import forge_commands
 from aspenfs.features.forge.web.smart.exchange import HttpExchange
 from aspenfs.features.forge.web.smart.router import routes

@@ -17,10 +17,10 @@ import trio
 import trio.testing
 
 from aspenfs import errors
-from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.identity.ssh_keys import read_key
-from aspenfs.access.service import rechecks
 from aspenfs.daemon.status.metrics import timing_series
+from aspenfs.features.access.core.identity.index import IdentityIndex
+from aspenfs.features.access.core.identity.ssh_keys import read_key
+from aspenfs.features.access.service import rechecks
 from aspenfs.features.forge.core import pkt_line
 from aspenfs.features.forge.core.lfs import locks
 from aspenfs.features.forge.core.refs import reflog
@@ -29,7 +29,7 @@ from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.ssh_socket import SshSettings
 from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.web.ssh.commands import SshCommands
-from aspenfs.host.entrances import Entrances
+from aspenfs.monitoring.entrances import Entrances
 from tests.support import history
 from tests.support.forge.gits import commit, git, make, new_key, run
 from tests.support.forge.packs import pack_of

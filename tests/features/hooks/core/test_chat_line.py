@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from markdown_it import MarkdownIt
 
 from aspenfs import errors
-from aspenfs.events.core.envelope import StreamEvent
+from aspenfs.features.events.core.envelope import StreamEvent
 from aspenfs.features.hooks.core.chat_line import FIELD_CHARS_MAX
 from aspenfs.features.hooks.core.declaration import parse
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs import errors
-from aspenfs.events.core.envelope import GAP, StreamEvent
+from aspenfs.features.events.core.envelope import GAP, StreamEvent
 from aspenfs.features.hooks.core import allowlist
 from aspenfs.features.hooks.core.declaration import RetryPolicy, parse
 

@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.events.core.envelope import StreamEvent
+from aspenfs.features.events.core.envelope import StreamEvent
 from aspenfs.features.hooks.core.allowlist import HostAllowlist
 from aspenfs.features.hooks.core.declaration import Url
 from aspenfs.features.hooks.core.delivery import OUTPUT_BYTES_MAX, DeliveryOutcome, HookDelivery

@@ -12,11 +12,11 @@ import trio
 import trio.testing
 
 from aspenfs import errors
-from aspenfs.events.core import kv_events
-from aspenfs.events.core.cluster_events import ObservedCluster
-from aspenfs.events.core.envelope import StreamEvent, StreamPosition
-from aspenfs.events.core.stream import EventStream
 from aspenfs.features.cluster_status.tree.tree import SUBDIRECTORY
+from aspenfs.features.events.core import kv_events
+from aspenfs.features.events.core.cluster_events import ObservedCluster
+from aspenfs.features.events.core.envelope import StreamEvent, StreamPosition
+from aspenfs.features.events.core.stream import EventStream
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import RetryPolicy
 from aspenfs.features.hooks.core.delivery import DeliveryOutcome, DeliveryRecorder, HookDelivery

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.events.core.envelope import StreamEvent
+from aspenfs.features.events.core.envelope import StreamEvent
 from aspenfs.features.hooks.core.declaration import parse
 from aspenfs.features.hooks.core.delivery import DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.service import webhook

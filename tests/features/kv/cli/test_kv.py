@@ -19,8 +19,8 @@ from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.console.output import escape_bytes
 from aspenfs.control import protocol
+from aspenfs.formats.text import from_json_bytes, json_bytes
 from aspenfs.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from aspenfs.text import from_json_bytes, json_bytes
 from tests.features.kv.cli.shell import Shell
 from tests.support.control.controlled import Raw, short_directory
 from tests.support.waiting import DEADLINE_S
@@ -526,7 +526,7 @@ def test_a_key_is_the_very_bytes_of_the_command_line(shell: Shell) -> None:
 def test_short_commands_import_nothing_heavy() -> None:
     script = (
         "import sys; from aspenfs.cli.aspen import aspen; import aspenfs.features.kv.cli.kv\n"
-        "import aspenfs.cli.status, aspenfs.features.topics.cli.topic\n"
+        "import aspenfs.cli.status.status, aspenfs.features.topics.cli.topic\n"
         "print([name for name in ('trio', 'lmdb', 'pyfuse3', 'rich', 'asyncio') if name in sys.modules])"
     )
     assert subprocess.check_output([sys.executable, "-c", script]) == b"[]\n"

@@ -15,7 +15,7 @@ from aspenfs import errors
 from aspenfs.console.output import Failure
 from aspenfs.features.kv.cli import lock
 from aspenfs.features.kv.cli.lock_runner import EXIT_LOST, LockRunner
-from aspenfs.host import descendants
+from aspenfs.host.processes import descendants
 from tests.support.waiting import DEADLINE_S, wait_for
 
 

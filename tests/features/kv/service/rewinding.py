@@ -5,9 +5,9 @@ import trio
 from aspenfs.control.command import Call
 from aspenfs.features.changes.core.folding import folded
 from aspenfs.features.kv.api import KeyHistories, KVTree, with_bursts
-from aspenfs.features.kv.service.rewind import rewind
+from aspenfs.features.kv.service.history.rewind import rewind
 from aspenfs.host.system import SystemEntropy
-from aspenfs.state_machine.attribution import Writer, WritingAs
+from aspenfs.state_machine.history.attribution import Writer, WritingAs
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.stored.changes import ChangeQuery, Findings
 
@@ -18,7 +18,7 @@ class Keys:
     def __init__(self, **options):
         self.now_ns = 10**18
         self.store = MemoryStore(self, SystemEntropy(), trio.Event)
-        self.tree = KVTree(self.store, self, **options)
+        self.tree = KVTree(store=self.store, clock=self, **options)
         self._txn = self.store.txn
 
     def time_ns(self):

@@ -6,9 +6,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.decision import unrestricted
 from aspenfs.control.command import Call
-from aspenfs.features.kv.service.history import history_commands
+from aspenfs.features.access.core.decision import unrestricted
+from aspenfs.features.kv.service.history.history import history_commands
 from aspenfs.features.kv.service.rpc import kv_commands
 from aspenfs.features.kv.service.user_rpc import with_users
 from aspenfs.host.local_user import MountView

@@ -19,7 +19,7 @@ class Member(Mount):
     """Another member, which keeps the newest description of some inodes, as their client would."""
 
     def __init__(self, kv):
-        self.tree = KVTree(kv.store, kv.clock, mount=self)
+        self.tree = KVTree(store=kv.store, clock=kv.clock, mount=self)
         self.scope = KvScope(self.tree, Fronts())
         self.tickets = {}
 

@@ -7,7 +7,7 @@ from aspenfs.features.kv.tree.inodes import creation
 from aspenfs.features.kv.tree.rename import RENAME_KEYS_MAX
 from aspenfs.limits import MIB, TXN_OPS_MAX
 from aspenfs.state_machine import levels
-from aspenfs.state_machine.endings import moved_from, renamed_to
+from aspenfs.state_machine.history.endings import moved_from, renamed_to
 from aspenfs.state_machine.types import put
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE
 from tests.support.trees.subject import run

@@ -68,7 +68,7 @@ def test_listing_skips_what_is_below_its_directories() -> None:
             store,
             [b"d%02d/sub/%03d" % (directory, number) for directory in range(50) for number in range(200)],
         )
-        tree = KVTree(store, StepClock())
+        tree = KVTree(store=store, clock=StepClock())
         store.read = 0
         assert len(tree.list_names(tree.root, None, 1000)[0]) == 50
         assert store.read < 2 * 50 * (SKIP_STEPS + 3)
@@ -81,7 +81,7 @@ def test_listing_of_many_entries_reads_each_a_few_times_only() -> None:
         store = Counting()
         keys = [b"file.%05d.txt" % number for number in range(20_000)]
         await fill(store, keys)
-        at = Mounted(KVTree(store, StepClock()))
+        at = Mounted(KVTree(store=store, clock=StepClock()))
         store.read = 0
         names: list[bytes] = []
         position = 0
@@ -147,7 +147,7 @@ def test_a_step_of_a_listing_is_bounded_by_the_sizes_of_the_values() -> None:
         keys = [b"%02d" % number for number in range(30)]
         for key in keys:
             await store.txn([], [put(b"k/" + key, value)])
-        at = Mounted(KVTree(store, StepClock()))
+        at = Mounted(KVTree(store=store, clock=StepClock()))
         assert len(at.tree.list_names(at.tree.root, None, 1000)[0]) <= 8
         assert sorted(name for name, _ in await at.after(at.tree.root, 0, 512)) == keys
 

@@ -51,7 +51,7 @@ class Setup(KVSetup):
         super().__init__()
         self.interposed = Interposed()
         self.store = self.interposed
-        self.tree = KVTree(self.store, self.clock)
+        self.tree = KVTree(store=self.store, clock=self.clock)
         self.mounted = Mounted(self.tree)
         self.store.observe(self._observe)
 
@@ -343,7 +343,7 @@ def test_chmod_of_a_directory_by_another_node_keeps_the_time_of_its_last_entry()
         await kv.mounted.stat(b"d")
         await kv.store.txn([], [put(b"k/d/b", b"")])
         before = await kv.mounted.stat(b"d")
-        await Mounted(KVTree(kv.store, kv.clock)).set(b"d", SetAttr(mode=0o700))
+        await Mounted(KVTree(store=kv.store, clock=kv.clock)).set(b"d", SetAttr(mode=0o700))
         after = await kv.mounted.stat(b"d")
         assert after.ctime_ns > after.mtime_ns == before.mtime_ns
 

@@ -138,6 +138,9 @@ def test_long_component_made_through_the_mount_is_the_whole_key() -> None:
         await kv.store.txn([], [put(b"k/" + key, b"")])
         with pytest.raises(errors.CrossTree):
             await at.rename(b"x" * 251 + b"%+", b"y")
+        await kv.store.txn([], [put(b"k/leased/a", b"", await kv.store.lease_grant(60_000))])
+        with pytest.raises(errors.NotSupported):  # mv(1) would copy it without its lease
+            await at.rename(b"leased", b"y" * 251 + b"%+")
 
     run(test)
 

@@ -7,4 +7,4 @@ import sys
 def test_run_imports_neither_the_ciphers_nor_the_sealed_storage():
     script = "import sys, aspenfs.features.secrets.cli.run.command; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", script], text=True).split()
-    assert not {"cryptography", "aspenfs.access.core.storage"} & set(loaded)
+    assert not {"cryptography", "aspenfs.features.access.core.storage"} & set(loaded)

@@ -9,7 +9,7 @@ import pytest
 from aspenfs.console.output import Failure
 from aspenfs.features.secrets.cli.run.inputs import Inputs
 from aspenfs.features.secrets.cli.run.variables import Secret
-from aspenfs.features.secrets.cli.run.working_directory import path_by_link
+from aspenfs.features.secrets.cli.run.working_directory import watched_name
 from tests.support.failing_stat import failing_stat
 
 
@@ -232,11 +232,29 @@ def test_the_working_directory_follows_a_link_and_its_removal_is_a_change(tmp_pa
         inputs.read(first)
 
 
+def test_a_link_to_the_working_directory_is_preferred_to_its_own_name(current):
+    assert watched_name([".", str(current)]) == f"{current}/app"
+
+
+@pytest.mark.parametrize("watched", ["{}/live", "{}/live/conf", "{}", ".", "conf"])
+def test_the_working_directory_follows_a_watched_folder_that_is_replaced(tmp_path, monkeypatch, watched):
+    for release in "live", "new":
+        (tmp_path / release).mkdir()
+        (tmp_path / release / "conf").write_text(release)
+    monkeypatch.chdir(tmp_path / "live")
+    inputs = Inputs([], [watched.format(tmp_path)])
+    first = inputs.first(waits=False)
+    (tmp_path / "live").rename(tmp_path / "old")
+    (tmp_path / "new").rename(tmp_path / "live")
+    inputs.read(first).directory.enter()
+    assert Path("conf").read_text() == "new"
+
+
 def test_a_link_that_an_outage_hides_is_not_taken_for_a_directory(current):
     with failing_stat(current), pytest.raises(OSError, match="timed out"):
-        path_by_link([str(current)])
+        watched_name([str(current)])
 
 
 def test_a_link_inside_a_watched_folder_cannot_move_the_program(tmp_path, current, capsys):
-    assert Inputs([], [str(tmp_path)]).first(waits=False).directory is None
+    assert Inputs([], [str(tmp_path)]).first(waits=False).directory.by_name == f"{tmp_path}/one/app"
     assert "will always start in" in capsys.readouterr().err

@@ -6,7 +6,7 @@ from typing import Any
 
 import trio
 
-from aspenfs.access.web.vault import VaultApi
+from aspenfs.features.access.web.vault import VaultApi
 from aspenfs.host.system import SystemEntropy
 from aspenfs.state_machine import levels
 from aspenfs.web.connection import HttpPeer

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.router import CallerCredentials
-from aspenfs.access.core.seal.keyring import Keyring
+from aspenfs.features.access.core.router import CallerCredentials
+from aspenfs.features.access.core.seal.keyring import Keyring
 from aspenfs.features.secrets.core.transit.batch import BatchTask
 from tests.support.secrets.cores import ROOT, Secrets
 from tests.support.trio_loop import in_trio
@@ -48,7 +48,7 @@ async def test_users_keep_their_own_rights_when_caches_and_table_are_full(
         ("policies.policy_store.ACLS_KEPT", 1),
         ("logins.users.USERS_MAX", 3),
     ):
-        monkeypatch.setattr(f"aspenfs.access.core.{name}", limit)
+        monkeypatch.setattr(f"aspenfs.features.access.core.{name}", limit)
     secrets = await Secrets().init()
     for uid in (1, 2):
         policy = f'path "secret/data/{uid}" {{ capabilities = ["create", "update"] }}'

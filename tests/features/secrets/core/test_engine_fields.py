@@ -8,8 +8,8 @@ import pytest
 from cryptography import x509
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsEngine, SecretsOperation
-from aspenfs.access.core.schema import RouteTable
+from aspenfs.features.access.core.request import SecretsEngine, SecretsOperation
+from aspenfs.features.access.core.schema import RouteTable
 from aspenfs.features.secrets.core.pki import engine as pki
 from aspenfs.features.secrets.core.transit import keystore
 from aspenfs.features.secrets.core.transit import routes as transit

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.maintenance import SecretsMaintenance
-from aspenfs.access.core.storage import SealedStorage
+from aspenfs.features.access.core.maintenance import SecretsMaintenance
+from aspenfs.features.access.core.storage import SealedStorage
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.transit import key_import
 from tests.features.secrets.core.pki.place import Place

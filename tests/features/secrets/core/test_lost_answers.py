@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.maintenance import SecretsMaintenance
-from aspenfs.access.core.router import CallerCredentials
-from aspenfs.access.core.seal.share_sets import SPARE, put_config
+from aspenfs.features.access.core.maintenance import SecretsMaintenance
+from aspenfs.features.access.core.router import CallerCredentials
+from aspenfs.features.access.core.seal.share_sets import SPARE, put_config
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.faults import (
     FAULTS,

@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.audit.records import PathHashes
-from aspenfs.access.core.mounts import EngineMount, MountTable
-from aspenfs.access.core.storage import SealedStorage
+from aspenfs.features.access.core.audit.records import PathHashes
+from aspenfs.features.access.core.mounts import EngineMount, MountTable
+from aspenfs.features.access.core.storage import SealedStorage
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.rows import SecretValue
 from tests.features.secrets.core.kv.api import METADATA, VALUES

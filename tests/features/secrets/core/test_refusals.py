@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from aspenfs import errors, limits
-from aspenfs.access.core.policies.policy_store import POLICY_BYTES_MAX
-from aspenfs.access.core.storage import PATH_BYTES_MAX
-from aspenfs.access.core.tokens.token_rows import TOKEN_CHARACTERS
+from aspenfs.features.access.core.policies.policy_store import POLICY_BYTES_MAX
+from aspenfs.features.access.core.storage import PATH_BYTES_MAX
+from aspenfs.features.access.core.tokens.token_rows import TOKEN_CHARACTERS
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import run
 

@@ -9,7 +9,7 @@ from ruamel.yaml import YAML
 from aspenfs import errors
 from aspenfs.features.secrets.service.env_files import parse_env
 from aspenfs.features.secrets.service.field_texts import parse_yaml, to_yaml
-from aspenfs.host import exact_json
+from aspenfs.formats import exact_json
 
 ENV = "# note\nexport PIN=007\n\nTLS = no # why\nURL=${HOME}/a#b\nNONE=\nKEY=\"a\nb\\tc\"\nQ='it\\'s ä'"
 YML = "---\npin: 007\ntls: no # why\nnone: null\nno: ''\nports: [080, 1.10]\ndb:\n  on: ~\nkey: |\n  a\n  ä\n"

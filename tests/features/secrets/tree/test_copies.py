@@ -6,8 +6,8 @@ from contextlib import suppress
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import CallerCredentials
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import CallerCredentials
 from tests.features.secrets.tree.user import User, as_root
 
 WRITER = {"secret/+/app/*": "create read update delete list"}

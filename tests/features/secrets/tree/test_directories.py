@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.router import CallerCredentials
-from aspenfs.access.core.storage import ENTRIES, ENTRIES_END
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.router import CallerCredentials
+from aspenfs.features.access.core.storage import ENTRIES, ENTRIES_END
 from aspenfs.features.secrets.core.kv.directories import StoredDirectories
 from aspenfs.features.secrets.tree.tree import SecretsTree
 from tests.features.secrets.tree.user import AREAS, User, as_root

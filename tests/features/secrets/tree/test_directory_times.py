@@ -3,7 +3,7 @@
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.maintenance import SecretsMaintenance
+from aspenfs.features.access.core.maintenance import SecretsMaintenance
 from aspenfs.state_machine import levels
 from aspenfs.vfs.tree import SetAttr
 from tests.features.secrets.tree.user import as_root

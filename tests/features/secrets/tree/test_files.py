@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.features.secrets.tree.kv import KvSecretsView
+from aspenfs.features.secrets.tree.engines.kv import KvSecretsView
 from aspenfs.features.secrets.tree.request_files import REQUEST_BYTES_MAX
 from aspenfs.features.secrets.tree.tree import SecretsTree
 from aspenfs.state_machine.types import EQUAL, compare_create_revision

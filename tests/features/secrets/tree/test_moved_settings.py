@@ -41,6 +41,22 @@ def test_a_moved_secret_has_its_settings_and_expires_at_the_same_time(target_was
     as_root(main)
 
 
+@pytest.mark.parametrize("former_backup", [None, b"db", b"other"])
+def test_a_backup_expires_with_the_version_that_it_holds(former_backup) -> None:
+    async def main(root: User) -> None:
+        if former_backup:
+            await root.write("secret/db.bak", former_backup)
+        await write(root, "db", EXPIRY)
+        root.api.core.clock.advance_ms(3_500_000)
+        await root.rename("secret/db", "secret/db.bak")
+        assert await root.read("secret/db.bak") == b"db"
+        root.api.core.clock.advance_ms(101_000)
+        with pytest.raises(errors.NotFound):
+            await root.read("secret/db.bak")
+
+    as_root(main)
+
+
 def test_a_backup_gets_no_settings_and_a_save_keeps_those_of_its_target() -> None:
     async def main(root: User) -> None:
         await write(root, "db", EXPIRY | OWNER)

@@ -7,9 +7,11 @@ import math
 import pytest
 import trio
 import trio.testing
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import load_ssh_public_identity
 
 from aspenfs import errors
-from aspenfs.access.core.audit.records import NoAudit
+from aspenfs.features.access.core.audit.records import NoAudit
 from aspenfs.features.secrets.core.engines import SecretsCore
 from aspenfs.features.secrets.core.pki.owned import OwnedName
 from aspenfs.features.secrets.core.pki.renewal import FORMER_MAX, Renewal
@@ -23,6 +25,7 @@ from tests.features.secrets.core.pki.place import certificate, csr
 from tests.features.secrets.tree.user import AREAS, User
 from tests.support.secrets.cores import KeysHere, Secrets
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
+from tests.support.wrong_clock import just_jumped
 
 PLACE = "pki/roles/web/a.example"
 ROW = "files/1000/web/a.example"
@@ -41,7 +44,13 @@ class Node(Secrets, NoAudit):
         self.store, self.clock, self.records = store, clock, []
         self.accounts = {"1000": HostAccount(1000, "www", ("1000",))}
         self.core = SecretsCore(
-            store, KeysHere(), clock, SystemEntropy(), lambda: name, audit=self, accounts=self.accounts.get
+            store=store,
+            keys=KeysHere(),
+            clock=clock,
+            entropy=SystemEntropy(),
+            host=lambda: name,
+            audit=self,
+            accounts=self.accounts.get,
         )
         self.user = User(self, SecretsTree(self.core, AREAS, None, new_event=trio.Event), 1000)
         self.renewer = CertificateRenewer(self.core, tuple)
@@ -311,3 +320,57 @@ def test_only_administrators_see_all_certificates_and_they_see_no_key():
             await root.read(f"pki/{ROW}/combined.pem")
         with pytest.raises(errors.NotFound):
             await (await root.other({"pki/*": "read"})).stat("pki/files")
+
+
+async def ahead_of(node, voter_count):
+    """Returns another member, whose clock has just jumped a year ahead. The CA is valid by that clock too."""
+    lasting = {"common_name": "Next", "key_type": "ec", "ttl": "87600h"}
+    issuer = (await node("update", "pki/root/generate/internal", lasting)).data["issuer_id"]
+    await node("update", "pki/root/replace", {"default": issuer})
+    wrong = Node("wrong", node.store, just_jumped(node.clock, voter_count))
+    await wrong("update", "sys/unseal", {"key": node.shares[0]})
+    return wrong
+
+
+async def run_renewer(node):
+    with trio.move_on_after(1):  # of virtual time
+        await node.renewer.run()
+
+
+@pytest.mark.parametrize("engine", ["pki", "ssh"])
+def test_a_member_whose_clock_has_just_jumped_signs_by_the_time_of_the_majority(engine):
+    @on_two_nodes
+    async def _(a, b):
+        if engine == "pki":
+            issued = await (await ahead_of(a, 3))("update", "pki/issue/web", {"common_name": "b.example"})
+            end_s = issued.data["expiration"]
+        else:
+            await a("update", "sys/mounts/hosts", {"type": "ssh"})
+            await a("update", "hosts/config/ca", {"key_type": "ed25519"})
+            role = {"key_type": "ca", "allow_user_certificates": True, "allowed_users": "*", "ttl": "2m"}
+            await a("update", "hosts/roles/web", role)
+            wanted = {"key_type": "ed25519", "valid_principals": "www"}
+            issued = await (await ahead_of(a, 3))("update", "hosts/issue/web", wanted)
+            end_s = load_ssh_public_identity(issued.data["signed_key"].strip().encode()).valid_before
+        assert end_s == a.clock.time_ns() // 10**9 + 120
+
+
+def test_while_no_majority_agrees_on_the_time_nothing_is_renewed_by_the_clock_that_is_ahead():
+    @on_two_nodes
+    async def _(a, b):
+        wrong, before = await ahead_of(a, 2), await a.stored()
+        await run_renewer(wrong)
+        assert await a.stored() == before
+        await a("read", "pki/crl")
+        crl = x509.load_der_x509_crl((await wrong("read", "pki/crl")).body)
+        assert crl.last_update_utc.timestamp() <= a.clock.time_ns() / 1e9
+
+
+def test_a_certificate_from_the_future_is_replaced_only_when_a_majority_confirms_the_time():
+    @on_two_nodes
+    async def _(a, b):
+        wrong = await ahead_of(a, 2)
+        await wrong.user.change(PLACE, TOUCH)
+        assert not await after(0, a)
+        await run_renewer(await ahead_of(a, 3))
+        assert (await a.stored())["expiration"] == a.clock.time_ns() // 10**9 + 120

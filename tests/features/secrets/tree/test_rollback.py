@@ -3,8 +3,8 @@
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.router import CallerCredentials
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.router import CallerCredentials
 from aspenfs.features.secrets.core.kv.rollback import SecretRollback
 from aspenfs.stored.rollback import Span
 from tests.features.secrets.tree.user import User, as_root

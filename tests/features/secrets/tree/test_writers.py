@@ -13,8 +13,8 @@ from aspenfs import errors
 from aspenfs.features.client_mounts.tree.kept_draft import KeptDraft
 from aspenfs.features.client_mounts.tree.link import RemoteCall
 from aspenfs.features.secrets.core.kv.versions import VersionStore
-from aspenfs.features.secrets.tree.kv import KvSecretsView
-from aspenfs.features.secrets.tree.plain_keys import PlainKeysView
+from aspenfs.features.secrets.tree.engines.kv import KvSecretsView
+from aspenfs.features.secrets.tree.engines.plain_keys import PlainKeysView
 from aspenfs.features.secrets.tree.tree import SecretsTree
 from aspenfs.features.secrets.tree.writers import DraftCopy
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE

@@ -13,13 +13,13 @@ from aspenfs import errors
 from aspenfs.features.kv.tree.folder_modes import FolderModes
 from aspenfs.features.kv.tree.key_space import KeySpace
 from aspenfs.features.kv.tree.rights import KeyRights
-from aspenfs.features.secrets.tree.kv import KvSecretsView
-from aspenfs.features.secrets.tree.kv_environment import EnvironmentView
-from aspenfs.features.secrets.tree.kv_history import MetadataView, VersionsView
-from aspenfs.features.secrets.tree.pki import PkiView
-from aspenfs.features.secrets.tree.plain_keys import PlainKeysView
-from aspenfs.features.secrets.tree.ssh import SshView
-from aspenfs.features.secrets.tree.transit import TransitView
+from aspenfs.features.secrets.tree.engines.kv import KvSecretsView
+from aspenfs.features.secrets.tree.engines.kv_environment import EnvironmentView
+from aspenfs.features.secrets.tree.engines.kv_history import MetadataView, VersionsView
+from aspenfs.features.secrets.tree.engines.pki import PkiView
+from aspenfs.features.secrets.tree.engines.plain_keys import PlainKeysView
+from aspenfs.features.secrets.tree.engines.ssh import SshView
+from aspenfs.features.secrets.tree.engines.transit import TransitView
 from aspenfs.features.secrets.tree.tree import SecretsTree
 from aspenfs.host.local_user import MountView
 from aspenfs.vfs.tree import Attr, OpenFile, SetAttr, Usage

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.router import CallerCredentials
+from aspenfs.features.access.core.router import CallerCredentials
 from aspenfs.features.kv.api import KVTree
 from aspenfs.features.secrets.web.key_methods import answer
 from aspenfs.state_machine.types import delete, put
@@ -29,7 +29,7 @@ class Login:
         await self.allow(*capabilities)
         created = await secrets("update", "auth/token/create", {"policies": ["keys"], "ttl": "1h"})
         self.credentials = CallerCredentials(created.auth["client_token"])
-        self.tree = KVTree(secrets.store, secrets.clock)
+        self.tree = KVTree(store=secrets.store, clock=secrets.clock)
         await secrets.store.txn([], [put(row, b"1") for row in ROWS])
         self.first_revision = secrets.store.revision
         await secrets.store.txn([], [put(row, b"2") for row in ROWS])

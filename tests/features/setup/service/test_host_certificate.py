@@ -7,6 +7,7 @@ from aspenfs.features.setup.service.certificate import HostCertificate, create_a
 from aspenfs.web.certificate import ReloadingCertificate
 from tests.support.secrets.cores import Secrets
 from tests.support.trio_loop import in_trio
+from tests.support.wrong_clock import just_jumped
 
 DAY_MS = 86_400_000
 
@@ -37,6 +38,9 @@ async def test_it_is_renewed_after_half_its_life_a_new_address_and_damage(tmp_pa
         return file.read_bytes() != before
 
     assert (await is_renewed(44), is_valid()) == (False, True)
+    secrets.core.clock = just_jumped(secrets.clock)
+    assert not await is_renewed()
+    secrets.core.clock = secrets.clock
     assert (await is_renewed(2), await is_renewed(), is_valid()) == (True, False, True)
     addresses[0] = "192.0.2.2"
     assert (is_valid(), await is_renewed(), is_valid()) == (False, True, True)

@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 import pytest
 from starlette.responses import Response
 
-from aspenfs.features.site.web.groups import GroupPages
+from aspenfs.features.site.web.people.groups import GroupPages
 from aspenfs.features.site.web.sent_forms import PAGE_ID
 from aspenfs.features.site.web.site import Site
 from aspenfs.web.connection import HttpPeer

@@ -2,7 +2,7 @@
 
 import pytest
 
-from aspenfs.features.site.web.audit_git import words_for
+from aspenfs.features.site.web.audit.audit_git import words_for
 from aspenfs.features.site.web.filters import avatar
 from aspenfs.features.site.web.initials import initials_of
 from aspenfs.features.site.web.markup import markdown

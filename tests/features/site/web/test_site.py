@@ -9,8 +9,8 @@ import trio
 from trio.testing import MockClock
 
 from aspenfs import errors
-from aspenfs.access.core.seal.keyring import Keyring
-from aspenfs.features.site.web.process import PAGE_BYTES_MAX
+from aspenfs.features.access.core.seal.keyring import Keyring
+from aspenfs.features.site.web.process import PAGE_BYTES_MAX, environment
 from aspenfs.features.site.web.renderers import RendererPool
 from aspenfs.features.site.web.sessions import RECENT_S, SESSION_S, SessionCookies
 from aspenfs.features.site.web.visit import local_address
@@ -80,6 +80,15 @@ def test_a_failure_of_the_renderer_is_logged_and_not_shown(
         trio.run(RendererPool([package]).render, "missing.html", {})
     assert cause in caplog.text
     caplog.clear()
+
+
+@pytest.mark.parametrize("is_sealed", [False, True])
+def test_a_form_whose_outcome_is_unknown_is_not_simply_to_be_sent_again(is_sealed: bool) -> None:
+    page = environment(["aspenfs.features.site.web"]).get_template("error.html")
+    values = dict.fromkeys(("is_signed_in", "section", "address", "cause"), "")
+    values |= {"code": 503, "is_post": True, "is_sealed": is_sealed, "form": {}}
+    context = page.new_context(values | vars(page.environment.get_template("parts.html").module))
+    assert ("may still take effect" in "".join(page.blocks["main"](context))) != is_sealed
 
 
 def test_a_page_that_is_too_large_is_replaced_by_advice(

@@ -1,12 +1,13 @@
 """What the history of files may lose to its age, its budget and a full disk, and what it must keep."""
 
+from unittest.mock import Mock
+
 import pytest
 import trio
 
 from aspenfs import errors
 from aspenfs.chunks.core.extents import Extent
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks, no_pause
-from aspenfs.cluster_time import ClusterClock
 from aspenfs.features.files.core.layout import extent_key, inode_key, pack_extent
 from aspenfs.features.snapshots.core.catalog import Catalog
 from aspenfs.features.snapshots.core.history import FileHistory, Settings, second_of
@@ -14,13 +15,16 @@ from aspenfs.features.snapshots.core.history_cuts import Cause, last_cut
 from aspenfs.features.snapshots.core.history_disk import Disk
 from aspenfs.features.snapshots.core.history_space import HistorySpace
 from aspenfs.features.snapshots.core.history_survey import Grace, HistorySurvey
+from aspenfs.features.snapshots.service.history_schedule import HistorySchedule
 from aspenfs.limits import MIB
+from aspenfs.state_machine.clocks.cluster_time import ClusterClock
 from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 from aspenfs.state_machine.levels import LOWEST_SERVED
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import delete, put
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
 from tests.support.trio_loop import in_trio
+from tests.support.wrong_clock import a_year_ahead
 
 MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS
@@ -142,6 +146,14 @@ async def test_a_moment_expires_only_when_its_successor_is_as_old_as_the_history
     assert await site.moments_after_expiry() == moments[1:]
     site.clock.advance_ms(30 * DAY_MS)
     assert await site.moments_after_expiry() == moments[2:]
+
+
+@in_trio
+async def test_while_no_majority_agrees_on_the_time_a_moment_is_dated_by_the_earliest_clock(site):
+    clock = a_year_ahead(site.clock)
+    history = FileHistory(Catalog(site.store, clock, no_pause), lambda revision: True)
+    await HistorySchedule(Mock(clock=clock), history).take_turn()
+    assert second_of(history.newest()) == site.clock.time_ns() // 10**9
 
 
 @pytest.mark.parametrize("cause", ["a pause", "no majority of clocks"])

@@ -478,7 +478,7 @@ async def test_a_repeated_number_with_other_content_is_refused(node, topics):
     await topics.create("plain")
     for topic in ("t", "plain"):
         await send(topic, b"a", b"b")
-    assert (await send("t", b"a", b"b", delay_ms=5))[1:] == (2, 0)
+    assert (await send("t", b"a", b"b", delay_ms=5)).repeated == 2
     for topic in ("t", "plain"):
         with pytest.raises(errors.Stale, match="different message as number 1"):
             await send(topic, b"a", b"other", b"c")

@@ -18,7 +18,7 @@ from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.features.topics.feature import FEATURE
 from aspenfs.features.topics.service.rpc import topic_commands
 from aspenfs.limits import MIB, NAME_BYTES_MAX, PROPOSAL_TIMEOUT_MS
-from aspenfs.patience import PATIENCE, Patience
+from aspenfs.state_machine.patience import PATIENCE, Patience
 from aspenfs.state_machine.types import delete, put
 from tests.support.topics.lone_node import Node, alone
 

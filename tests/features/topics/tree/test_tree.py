@@ -6,12 +6,13 @@ from unittest.mock import AsyncMock, Mock, patch
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.decision import unrestricted
-from aspenfs.access.core.policies.policy import Acl, AclPolicy
+from aspenfs.features.access.core.decision import unrestricted
+from aspenfs.features.access.core.policies.policy import Acl, AclPolicy
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.model import INLINE_BYTES_MAX, TopicMessage
 from aspenfs.features.topics.tree.tree import TopicPathKind, TopicsTree
 from aspenfs.host.local_user import LocalUser, MountView
+from aspenfs.vfs.locks.check import guarded
 from aspenfs.vfs.mount import Mount
 from aspenfs.vfs.tree import Usage
 from tests.support.topics.lone_node import Node, alone
@@ -132,3 +133,11 @@ async def test_messages_and_uploads_are_refused_inside_the_headroom(node: Node, 
             await topics.publish("t", [TopicMessage(b"m")])
         with pytest.raises(errors.NoSpace):
             await topics.upload("t", b"m")
+
+
+@alone
+async def test_a_job_that_has_lost_its_lock_cannot_begin_a_line(node: Node, topics: Topics) -> None:
+    at = await mounted(node)
+    publish = await at.tree.open((await at.stat(b"t/publish")).ino, os.O_WRONLY, User())
+    with guarded(Mock(side_effect=errors.LockLost)), pytest.raises(errors.LockLost):
+        await publish.write(0, b"half")

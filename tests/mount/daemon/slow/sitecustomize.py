@@ -7,8 +7,8 @@ import sys
 import time
 
 if "ASPEN_MOUNT_OPTIONS" in os.environ and "daemon" in sys.orig_argv[-1]:
-    from aspenfs.access.core.router import AccessCore
     from aspenfs.daemon import loop_steps
+    from aspenfs.features.access.core.router import AccessCore
     from aspenfs.features.topics.core.catalog import TopicCatalog
     from aspenfs.fuse.extra_requests import ExtraRequests
     from aspenfs.vfs.kernel.answers import Answers

@@ -8,7 +8,7 @@ NEVER_S = 1_000_000
 if any(word.endswith("daemon") for word in sys.orig_argv):
     import trio
 
-    from aspenfs.host import fair_shares, polling
+    from aspenfs.host.loop import fair_shares, polling
 
     fair_shares.CHANGE_COST_S = fair_shares._DEBT_S_MAX = NEVER_S
     fair_shares._COMPANY_S = float(os.environ.get("COMPANY_S", NEVER_S))

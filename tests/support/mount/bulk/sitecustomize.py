@@ -3,7 +3,7 @@
 import sys
 
 if any(word.endswith("daemon") for word in sys.orig_argv):
-    from aspenfs.access.core.request import JSON
+    from aspenfs.features.access.core.request import JSON
     from aspenfs.features.secrets.core.kv.rows import METADATA, SecretMetadata, value_row
     from aspenfs.features.secrets.core.kv.versions import VersionStore
 

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Final, NamedTuple, NoReturn, Self
 
+from aspenfs.formats.text import common_prefix
 from aspenfs.limits import MIB
 from aspenfs.stored.hidden_attributes import OWNERS_XATTR, StoredOwners
-from aspenfs.text import common_prefix
 
 Names = tuple[bytes, ...]  # a path from the top of the mount
 Stat = os.stat_result

@@ -32,11 +32,11 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import cache
 from typing import Final, NamedTuple
 
-from aspenfs.editor_names import Use, pattern_for
 from aspenfs.features.files.core import units
 from aspenfs.features.files.core.layout import Inode
 from aspenfs.features.files.core.trash.rows import TrashItem
 from aspenfs.features.files.core.trash.steps import Steps
+from aspenfs.formats.editor_names import Use, pattern_for
 from aspenfs.limits import TRASH_PAUSE_S
 
 COMMAND_PAUSE_S: Final = 600  # `find` may search and `rm -i` may wait; longer, and a process id may be reused

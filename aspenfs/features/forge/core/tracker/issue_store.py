@@ -268,9 +268,11 @@ class IssueStore:
         before: int = 0,
         limit: int = 50,
     ) -> list[TrackerItem]:
-        """Returns a page of matching items, newest first. `search` has words of the title, or the number.
+        """Returns a page of matching items, newest first. For the next page, pass the last item's number as
+        `before`.
 
-        For the next page, pass the last item's number as `before`.
+        `search` has words of the title or the description, or the number. Case matters in neither it nor
+        `label`.
         """
         page: list[TrackerItem] = []
         words = set(search.casefold().split())
@@ -278,12 +280,14 @@ class IssueStore:
 
         def matches(item: TrackerItem) -> bool:
             """An empty filter admits every item."""
-            if label not in ("", *item.labels):
+            if label.casefold() not in ("", *map(str.casefold, item.labels)):
                 return False
             if assignee not in ("", *item.assignees) or author not in ("", item.author):
                 return False
             other_words = words - {f"#{item.number}", str(item.number)}
-            return all(word in item.title.casefold() for word in other_words)
+            beyond_title = [word for word in other_words if word not in item.title.casefold()]
+            description = self.body(item.number).casefold() if beyond_title else ""
+            return all(word in description for word in beyond_title)
 
         while numbers := self.numbers(kind, state, before=before, limit=_STEP):
             for item in map(self.item, numbers):

@@ -22,7 +22,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core.audit.acts import by_process
+from aspenfs.features.access.core.audit.acts import by_process
 from aspenfs.features.forge.core.names import PATCHES, printable_ref
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC, parse, read_ref

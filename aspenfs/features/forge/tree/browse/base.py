@@ -9,7 +9,7 @@ import os
 import stat
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, override
 
 from aspenfs import errors
 from aspenfs.features.forge.core.history import GitHistory
@@ -109,6 +109,7 @@ class BrowseNode(ForgeNode):
     def modified_ns(self) -> int:
         return self.time_ns
 
+    @override
     def attr(self, ino: int) -> Attr:
         size = self.size
         blocks = -(-size // 512)
@@ -116,24 +117,29 @@ class BrowseNode(ForgeNode):
         # One link, also for a directory: find(1) takes two for "no subdirectories".
         return Attr(ino, self.mode, 1, *self.owner, 0, size, blocks, time_ns, time_ns, time_ns)
 
+    @override
     def timeouts(self) -> ForgeCacheTimeouts:
         if stat.S_ISDIR(self.mode) and not self.view.is_public:
             return ForgeCacheTimeouts(self.cache_timeouts.entry_timeout_s, 0.0)
         return self.cache_timeouts
 
+    @override
     async def refresh(self, caller: Caller | None) -> None:
         """Checks read access before GETATTR is answered."""
         self.view.admit(caller)
 
+    @override
     async def enter(self, caller: Caller | None = None) -> None:
         """Checks read access before a lookup, a listing or an open. A live node first waits for a barrier."""
         if self.is_live:
             await self.view.mounted.fresh()
         self.view.admit(caller)
 
+    @override
     def record_open(self, caller: Caller) -> None:
         self.view.mounted.record_open(caller)
 
+    @override
     async def find_all(self, names: Sequence[bytes]) -> list[ForgeNode | None]:
         """Looks up one page of a listing, letting other tasks run. A name that is gone gives None."""
         nodes: list[ForgeNode | None] = []
@@ -143,6 +149,7 @@ class BrowseNode(ForgeNode):
             nodes += await super().find_all(names[at : at + 32])
         return nodes
 
+    @override
     async def open(self, flags: int, caller: Caller) -> OpenFile:
         if flags & (os.O_ACCMODE | os.O_TRUNC):
             raise self.refusal()
@@ -172,9 +179,11 @@ class StaticTextFile(BrowseNode):
         self.cache_timeouts = cache_timeouts
 
     @property
+    @override
     def size(self) -> int:
         return len(self.content)
 
+    @override
     async def reader(self, caller: Caller) -> OpenFile:
         return OpenFixedFile(self.content)
 
@@ -194,6 +203,7 @@ class BrowseSymlink(StaticTextFile):
     ) -> None:
         super().__init__(view, (key, target), target, time_ns, cache_timeouts)
 
+    @override
     async def readlink(self) -> bytes:
         return self.content
 
@@ -208,9 +218,11 @@ class _OpenComputedFile(FrozenFile):
         self._description = describe_reader(caller, content)
         workspace.hold(caller.uid, len(content))
 
+    @override
     def describe(self) -> ContentRecord:
         return self._description
 
+    @override
     async def release(self) -> None:
         self._workspace.hold(self._uid, -len(self.content))
 
@@ -229,9 +241,11 @@ class ComputedFile(BrowseNode):
         self._size = 0
 
     @property
+    @override
     def size(self) -> int:
         return self.view.workspace.shared(self)._size  # noqa: SLF001 – of this class
 
+    @override
     async def reader(self, caller: Caller) -> OpenFile:
         content = await self._make()
         self.view.workspace.shared(self)._size = len(content)  # noqa: SLF001 – of this class
@@ -246,5 +260,6 @@ class LastErrorFile(BrowseNode):
     def __init__(self, view: BrowseContext) -> None:
         super().__init__(view, "error", view.mounted.time_ns)
 
+    @override
     async def reader(self, caller: Caller) -> OpenFile:
         return FrozenFile(self.view.workspace.refusal(self.view.mounted.id, caller.uid).encode())

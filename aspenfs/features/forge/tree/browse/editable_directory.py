@@ -13,17 +13,17 @@ import os
 import stat
 from abc import abstractmethod
 from collections.abc import Hashable, Mapping
-from typing import Final
+from typing import Final, override
 
 from aspenfs import errors
-from aspenfs.editor_names import Use, pattern_for
 from aspenfs.features.forge.tree.browse.base import UNCACHED, BrowseContext, BrowseNode
 from aspenfs.features.forge.tree.browse.field_file import FieldFile, LimitedBufferedFile
 from aspenfs.features.forge.tree.browse.fields import EditableField
 from aspenfs.features.forge.tree.browse.workspace import EditorDraft
 from aspenfs.features.forge.tree.nodes import UNFINISHED, ForgeNode
 from aspenfs.features.forge.tree.records import UnfinishedRecord
-from aspenfs.text import decode_text
+from aspenfs.formats.editor_names import Use, pattern_for
+from aspenfs.formats.text import decode_text
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
 
@@ -57,6 +57,7 @@ class EditableDirectory(BrowseNode):
         """Returns the place that the draft of vim's swap file for `name` would have."""
         return self.key, b".%b.swp" % name
 
+    @override
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
         if field := self.fields().get(name):
             return self.file(name, field, self.modified_ns)
@@ -64,6 +65,7 @@ class EditableDirectory(BrowseNode):
             return EditorDraftFile(self.view, draft)
         return await self.other(name, caller)
 
+    @override
     async def create(self, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[ForgeNode, OpenFile]:
         self.view.admit(caller)
         with self.view.recording_errors(caller.uid):
@@ -87,14 +89,17 @@ class EditableDirectory(BrowseNode):
         self.view.workspace.keep_draft((self.key, name), draft)
         return draft
 
+    @override
     async def mkdir(self, name: bytes, caller: Caller) -> ForgeNode:
         with self.view.recording_errors(caller.uid):
             raise errors.NotPermitted(self.advice)
 
+    @override
     async def unlink(self, name: bytes, caller: Caller) -> None:
         if self.view.workspace.drop_draft(caller.uid, (self.key, name)) is None:
             raise errors.NotPermitted("only temporary files can be removed here")
 
+    @override
     async def rename(
         self, name: bytes, target: ForgeNode, new_name: bytes, flags: int, caller: Caller
     ) -> None:
@@ -143,15 +148,18 @@ class EditorDraftFile(BrowseNode):
         self.owner = (draft.uid, draft.gid)
 
     @property
+    @override
     def size(self) -> int:
         return len(self.draft.buffer)
 
+    @override
     async def open(self, flags: int, caller: Caller) -> OpenFile:
         if flags & os.O_TRUNC:
             self.draft.truncate(0)
         self.draft.check_kept()
         return OpenEditorDraft(self.view, self.draft)
 
+    @override
     async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
         if wanted.size is not None:
             self.draft.truncate(wanted.size)
@@ -162,9 +170,11 @@ class OpenEditorDraft(LimitedBufferedFile):
         super().__init__(view, draft.uid, draft.buffer)
         self._draft = draft
 
+    @override
     def describe_privately(self) -> UnfinishedRecord:
         return UnfinishedRecord(UNFINISHED, self.needs_flush)
 
+    @override
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:

@@ -5,7 +5,7 @@ import re
 import stat
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from aspenfs import errors
 from aspenfs.features.forge.core.tracker.items import ISSUE, STATES, ItemComment, TrackerItem
@@ -27,7 +27,7 @@ from aspenfs.features.forge.tree.browse.fields import (
 )
 from aspenfs.features.forge.tree.browse.slugs import file_name, slug
 from aspenfs.features.forge.tree.nodes import ForgeNode
-from aspenfs.rfc3339 import format_time
+from aspenfs.formats.rfc3339 import format_time
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import Caller, OpenFile, SetAttr
 
@@ -56,6 +56,7 @@ class ItemListDirectory(EditableDirectory):
     def listed_fields(self) -> Sequence[bytes]:
         return [*self.fields()]
 
+    @override
     async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
         tracker = self.view.tracker
         matches = []
@@ -70,6 +71,7 @@ class ItemListDirectory(EditableDirectory):
             return self.directory(item.number)
         return BrowseSymlink(self.view, (self.key, name), item_name(item), item.created_ns)
 
+    @override
     async def names(self) -> Sequence[bytes]:
         tracker = self.view.tracker
         cached_revision, listing = self._listed
@@ -85,9 +87,11 @@ class IssuesDirectory(ItemListDirectory):
     kind = ISSUE
     advice = "to open an issue, write its title and text to issues/NEW"
 
+    @override
     def fields(self) -> Mapping[bytes, EditableField]:
         return {b"NEW": NewIssueField(self.view)}
 
+    @override
     def new_field(self, name: bytes) -> EditableField:
         return super().new_field(name) if _ITEM.fullmatch(name) else NewIssueField(self.view)
 
@@ -107,6 +111,7 @@ class ItemNode(BrowseNode):
         return self.view.tracker.item(self.number)
 
     @property
+    @override
     def modified_ns(self) -> int:
         return self.item.updated_ns
 
@@ -120,6 +125,7 @@ class ItemNode(BrowseNode):
 
 
 class ItemDirectory(ItemNode, EditableDirectory):
+    @override
     def fields(self) -> Mapping[bytes, EditableField]:
         part = partial(ItemTextField, self.view, self.number)
         return {b"title": part("title"), b"state": part("state"), b"body.md": part("body")}
@@ -136,14 +142,17 @@ class ItemDirectory(ItemNode, EditableDirectory):
             b"labels": lambda: LabelsDirectory(view, number),
         }
 
+    @override
     async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
         if make := self.others().get(name):
             return make()
         raise errors.NotFound(name)
 
+    @override
     async def names(self) -> Sequence[bytes]:
         return [*self.fields(), *self.others()]
 
+    @override
     async def unlink(self, name: bytes, caller: Caller) -> None:
         """Removes a draft, and refuses any other file.
 
@@ -186,9 +195,11 @@ class CommentsDirectory(ItemNode, EditableDirectory):
         super().__init__(view, number, str(thread or ""))
         self._thread = thread
 
+    @override
     def new_field(self, name: bytes) -> EditableField:
         return NewCommentField(self.view, self.number, self._thread or None)
 
+    @override
     async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
         if matched := _COMMENT.fullmatch(name):
             comment = self.view.tracker.comment(self.number, int(matched[1]))
@@ -197,6 +208,7 @@ class CommentsDirectory(ItemNode, EditableDirectory):
                 return self.file(name, field, comment.edited_ns or comment.created_ns)
         raise errors.NotFound(name)
 
+    @override
     async def names(self) -> Sequence[bytes]:
         comments = self.view.tracker.comments(self.number)
         return [_comment_name(comment) for comment in comments if comment.thread == self._thread]
@@ -207,22 +219,26 @@ class LabelsDirectory(ItemNode):
 
     mode = stat.S_IFDIR | 0o777
 
+    @override
     async def names(self) -> Sequence[bytes]:
         return [name.encode() for name in self.item.labels]
 
     async def _change(self, caller: Caller, add: Sequence[str], remove: Sequence[str]) -> None:
         await self.view.tracker.label(self.number, self.view.who(caller), add, remove)
 
+    @override
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
         if name not in await self.names():
             raise errors.NotFound(name)
         return LabelFile(self.view, (self.key, name), self.modified_ns)
 
+    @override
     async def create(self, name: bytes, mode: int, flags: int, caller: Caller) -> tuple[ForgeNode, OpenFile]:
         with self.view.changing(caller.uid):
             await self._change(caller, [_decoded(name)], [])
         return LabelFile(self.view, (self.key, name), self.modified_ns), OpenLabelFile(b"")
 
+    @override
     async def unlink(self, name: bytes, caller: Caller) -> None:
         refused_ns = self.view.workspace.refused_removals.get(self.removal_key(caller))
         with self.view.changing(caller.uid):
@@ -235,6 +251,7 @@ class LabelsDirectory(ItemNode):
                 )
             await self._change(caller, [], [_decoded(name)])
 
+    @override
     async def rename(
         self, name: bytes, target: ForgeNode, new_name: bytes, flags: int, caller: Caller
     ) -> None:
@@ -245,9 +262,11 @@ class LabelsDirectory(ItemNode):
 
 
 class AssigneesDirectory(LabelsDirectory):
+    @override
     async def names(self) -> Sequence[bytes]:
         return [name.encode() for name in self.item.assignees]
 
+    @override
     async def _change(self, caller: Caller, add: Sequence[str], remove: Sequence[str]) -> None:
         await self.view.tracker.assign(self.number, self.view.who(caller), add, remove)
 
@@ -262,9 +281,11 @@ class LabelFile(BrowseNode):
     mode = stat.S_IFREG | 0o666
     cache_timeouts = UNCACHED
 
+    @override
     async def open(self, flags: int, caller: Caller) -> OpenFile:
         return OpenLabelFile(b"")
 
+    @override
     async def setattr(self, wanted: SetAttr, caller: Caller) -> None:
         pass
 
@@ -272,6 +293,7 @@ class LabelFile(BrowseNode):
 class OpenLabelFile(FrozenFile):
     is_generated = False  # it is always empty
 
+    @override
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:

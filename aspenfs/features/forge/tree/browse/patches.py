@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from aspenfs import errors
 from aspenfs.features.forge.core.history import Commit
@@ -40,17 +40,21 @@ class PatchesDirectory(ItemListDirectory):
     kind = PATCH
     advice = "to open a patch, push to refs/for/<branch>, or write the name of a branch to patches/NEW"
 
+    @override
     def fields(self) -> Mapping[bytes, EditableField]:
         return {b"NEW": NewPatchField(self.view)}
 
+    @override
     def listed_fields(self) -> Sequence[bytes]:
         return ()  # scripts rely on patches/* naming only patches
 
+    @override
     def directory(self, number: int) -> ForgeNode:
         return PatchDirectory(self.view, number)
 
 
 class PatchDirectory(ItemDirectory):
+    @override
     def fields(self) -> Mapping[bytes, EditableField]:
         return {
             **super().fields(),
@@ -59,6 +63,7 @@ class PatchDirectory(ItemDirectory):
             b"draft": DraftField(self.view, self.number, "draft"),
         }
 
+    @override
     def others(self) -> Mapping[bytes, Callable[[], ForgeNode]]:
         view = self.view
         patch = self.item
@@ -88,24 +93,29 @@ class PatchDirectory(ItemDirectory):
 class ReviewersDirectory(LabelsDirectory):
     """The users and groups that are asked for a review."""
 
+    @override
     async def names(self) -> Sequence[bytes]:
         return [name.encode() for name in self.item.requested_reviewers]
 
+    @override
     async def _change(self, caller: Caller, add: Sequence[str], remove: Sequence[str]) -> None:
         await self.view.tracker.request_review(self.number, self.view.who(caller), add, remove)
 
 
 class RevisionsDirectory(ItemNode):
+    @override
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
         if name not in await self.names():
             raise errors.NotFound(name)
         return RevisionDirectory(self.view, self.number, name.decode())
 
+    @override
     async def names(self) -> Sequence[bytes]:
         return [b"%d" % revision.number for revision in self.item.revisions]
 
 
 class RevisionDirectory(ItemNode):
+    @override
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
         revisions = {revision.number: revision for revision in self.item.revisions}
         revision = revisions.get(int(self.which))
@@ -125,6 +135,7 @@ class RevisionDirectory(ItemNode):
             make = partial(self._range_diff if name == b"range-diff" else self._interdiff, former, revision)
         return ComputedFile(self.view, key, make, revision.created_ns)
 
+    @override
     async def names(self) -> Sequence[bytes]:
         return b"commit", b"diff", b"interdiff", b"range-diff", b"stat"
 
@@ -151,6 +162,7 @@ class RevisionDirectory(ItemNode):
 class ReviewsDirectory(ItemNode):
     """Has a directory for each reviewer. `me` links to the caller's, even before a first verdict."""
 
+    @override
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
         own_name = _reviewer(self.view.who(caller).name) if caller is not None else None
         if name == b"me" and own_name is not None:
@@ -159,6 +171,7 @@ class ReviewsDirectory(ItemNode):
             raise errors.NotFound(name)
         return ReviewDirectory(self.view, self.number, from_file_name(name))
 
+    @override
     async def names(self) -> Sequence[bytes]:
         return _fitting([_reviewer(review.author) for review in self.item.reviews])
 
@@ -174,20 +187,24 @@ def _fitting(names: Sequence[bytes]) -> list[bytes]:
 
 
 class ReviewDirectory(ItemNode, EditableDirectory):
+    @override
     def fields(self) -> Mapping[bytes, EditableField]:
         return {b"verdict": VerdictField(self.view, self.number, self.which)}
 
+    @override
     async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
         for review in self.item.reviews:
             if name == b"commit" and review.author == self.which:
                 return self.line("commit", review.commit)
         raise errors.NotFound(name)
 
+    @override
     async def names(self) -> Sequence[bytes]:
         return b"commit", b"verdict"
 
 
 class ChecksDirectory(ByCommitDirectory):
+    @override
     def directory(self, commit: Commit) -> ForgeNode:
         return CheckResultsDirectory(self.view, commit.id.decode(), time_of(commit))
 
@@ -199,14 +216,17 @@ class CheckResultsDirectory(EditableDirectory):
         super().__init__(view, ("checks", commit), time_ns)
         self._commit = commit
 
+    @override
     def new_field(self, name: bytes) -> EditableField:
         return CheckResultField(self.view, self._commit, from_file_name(name))
 
+    @override
     async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
         for check in self.view.tracker.checks(self._commit):
             if check.name == from_file_name(name):
                 return self.file(name, self.new_field(name), check.created_ns)
         raise errors.NotFound(name)
 
+    @override
     async def names(self) -> Sequence[bytes]:
         return _fitting([file_name(check.name) for check in self.view.tracker.checks(self._commit)])

@@ -1,7 +1,7 @@
 """The root of forge/demo/: a repository for `ls`, `grep -r` and editors (docs/reference/forge.md)."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from typing import Final, override
 
 from aspenfs import errors
 from aspenfs.features.forge.core.names import HEADS
@@ -29,7 +29,7 @@ from aspenfs.features.forge.tree.browse.revisions import (
 )
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository
 from aspenfs.features.forge.tree.nodes import ForgeNode
-from aspenfs.rfc3339 import format_time
+from aspenfs.formats.rfc3339 import format_time
 from aspenfs.vfs.tree import Caller
 
 REFLOG_ENTRIES_MAX: Final = 1_000
@@ -81,16 +81,20 @@ class BrowseRoot(EditableDirectory):
     def __init__(self, mounted: MountedRepository) -> None:
         super().__init__(BrowseContext(mounted), "top", mounted.time_ns)
 
+    @override
     async def refresh(self, caller: Caller | None) -> None:
         await self.enter(caller)  # another host may have changed the readers
 
+    @override
     def fields(self) -> Mapping[bytes, EditableField]:
         return {b"policy.toml": PolicyField(self.view)}
 
+    @override
     async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
         if name not in SECTIONS:
             raise errors.NotFound(name)
         return SECTIONS[name](self.view)
 
+    @override
     async def names(self) -> Sequence[bytes]:
         return [*self.fields(), *SECTIONS]

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Final, override
 
 from aspenfs import errors
 from aspenfs.features.forge.core.tracker.revisions import revision_of
@@ -19,9 +19,11 @@ _NUMBER: Final = re.compile(rb"[1-9][0-9]{0,8}")
 class ThreadsDirectory(ItemNode, EditableDirectory):
     advice = "to open a thread, write PATH:LINE and your comment to threads/NEW"
 
+    @override
     def fields(self) -> Mapping[bytes, EditableField]:
         return {b"NEW": NewThreadField(self.view, self.number)}
 
+    @override
     async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
         if not _NUMBER.fullmatch(name):
             raise errors.NotFound(name)
@@ -29,6 +31,7 @@ class ThreadsDirectory(ItemNode, EditableDirectory):
             self.view, self.number, self.view.tracker.thread(self.number, int(name)).number
         )
 
+    @override
     async def names(self) -> Sequence[bytes]:
         return [
             b"NEW",
@@ -43,9 +46,11 @@ class ThreadDirectory(ItemNode, EditableDirectory):
         super().__init__(view, number, str(thread))
         self._thread = thread
 
+    @override
     def fields(self) -> Mapping[bytes, EditableField]:
         return {b"state": ThreadStateField(self.view, self.number, self._thread)}
 
+    @override
     async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
         thread = self.view.tracker.thread(self.number, self._thread)
         match name:
@@ -67,5 +72,6 @@ class ThreadDirectory(ItemNode, EditableDirectory):
         )
         return f"{positions[thread.number] or 'outdated'}\n".encode()
 
+    @override
     async def names(self) -> Sequence[bytes]:
         return b"comments", b"context", b"origin", b"position", b"state"

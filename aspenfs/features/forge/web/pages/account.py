@@ -8,7 +8,7 @@ import trio
 from starlette.responses import Response
 
 from aspenfs import errors
-from aspenfs.access.core.router import CallerCredentials
+from aspenfs.features.access.core.router import CallerCredentials
 from aspenfs.features.forge.core import scopes
 from aspenfs.features.forge.service import accounts
 from aspenfs.features.forge.service.requester import Requester

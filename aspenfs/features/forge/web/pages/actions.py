@@ -121,10 +121,12 @@ async def _perform(
             await tracker.dismiss(item.number, who, reviewer)
             return "#merge"
         case "merge":
+            _require_shown_revision(item, head)
             await _merge(repository_visit, item, who, form)
         case _ if action in VERDICTS:
             if action != WITHDRAW:
                 # If the verdict would be refused, the comments on lines stay unsent too.
+                _require_shown_revision(item, head)
                 tracker.check_shown(item.number, head, form.get("target"))
                 await _send(repository_visit, item, who, form)
             target, tip = form.get("target"), form.get("tip")
@@ -133,6 +135,17 @@ async def _perform(
         case _:
             raise errors.InvalidArgument("unknown form: reload the page")
     return ""
+
+
+def _require_shown_revision(patch: TrackerItem, head: str) -> None:
+    """Raises Stale in the words of the pages after a push. The tracker would name two commits."""
+    is_earlier = head != patch.head and any(revision.commit == head for revision in patch.revisions)
+    if is_earlier and patch.state == OPEN:
+        latest = patch.revisions[-1]
+        raise errors.Stale(
+            f"revision {latest.number} was pushed after you had opened the page, so nothing was done: "
+            "review what has changed, and then press the button again"
+        )
 
 
 async def _comment(

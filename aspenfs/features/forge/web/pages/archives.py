@@ -17,13 +17,14 @@ from starlette.responses import Response
 from aspenfs import errors
 from aspenfs.features.forge.core.history import Commit, GitTreeEntry
 from aspenfs.features.forge.core.lfs.pointers import PLAIN_POINTER_BYTES
-from aspenfs.features.forge.service.git_process import LONG_S, Sink, plain_environment, stream_git
-from aspenfs.features.forge.service.page_git import NICENESS
-from aspenfs.features.forge.web.downloads import send_range
+from aspenfs.features.forge.service.git.git_process import LONG_S, Sink, plain_environment, stream_git
+from aspenfs.features.forge.service.git.page_git import NICENESS
 from aspenfs.features.forge.web.pages import archive_process
-from aspenfs.features.forge.web.pages.files import INERT, PIECE_BYTES, Download, while_readable
+from aspenfs.features.forge.web.pages.files import PIECE_BYTES, while_readable
 from aspenfs.features.forge.web.pages.repository_visit import RepositoryVisit
-from aspenfs.host import children, python_child
+from aspenfs.features.site.api import INERT, Download
+from aspenfs.host.processes import children, python_child
+from aspenfs.web.downloads import send_range
 
 _TYPES: Final = {"tar.gz": "application/gzip", "zip": "application/zip"}
 _LIST_FILES: Final = ("ls-tree", "-r", "--format=%(objectmode) %(objectsize) %(objectname)")

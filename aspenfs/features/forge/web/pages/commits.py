@@ -1,5 +1,6 @@
 """The web pages for a repository's history: logs, single commits, comparisons, branches and tags."""
 
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -12,9 +13,9 @@ from aspenfs.features.forge.core.names import HEADS, TAGS
 from aspenfs.features.forge.core.refs.tags import highest_tags, newest_tags, tags_of
 from aspenfs.features.forge.core.trial_merge import TrialMerge
 from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
-from aspenfs.features.forge.web.pages.files import INERT, location_values
+from aspenfs.features.forge.web.pages.files import location_values
 from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit, summary
-from aspenfs.features.site.api import WebPage, number
+from aspenfs.features.site.api import INERT, WebPage, number
 from aspenfs.limits import MIB
 
 DIFF_BYTES_MAX: Final = MIB  # on a page
@@ -78,7 +79,7 @@ async def compare(repository_visit: RepositoryVisit) -> WebPage | Response:
     fork = await fork_of(repository_visit, old, new)
     if "raw" in query:
         return await raw_diff(repository_visit, fork, new)
-    added = await between(repository_visit, old, new)
+    added = await between(repository_visit, [old], new)
     return repository_visit.page(
         "compare.html", "branches", names=names, added=added, diff=await diff(repository_visit, fork, new)
     )
@@ -90,10 +91,11 @@ async def fork_of(repository_visit: RepositoryVisit, old: bytes, new: bytes) -> 
     return await history.merge_base(await history.commit(old), await history.commit(new)) or old
 
 
-async def between(repository_visit: RepositoryVisit, old: bytes, new: bytes) -> dict[str, Any]:
-    """Returns the template values for the list of commits that `new` has and `old` lacks."""
+async def between(repository_visit: RepositoryVisit, old: Sequence[bytes], new: bytes) -> dict[str, Any]:
+    """Returns the template values for the list of commits that `new` has and each of `old` lacks."""
+    excluded = [b"^" + identity for identity in old]
     listed = await repository_visit.git.run(
-        repository_visit.repository, "rev-list", f"-{RANGE_COMMITS_MAX + 1}", new, b"^" + old
+        repository_visit.repository, "rev-list", f"-{RANGE_COMMITS_MAX + 1}", new, *excluded
     )
     if listed.code:
         raise errors.Unavailable(f"git rev-list failed: {listed.stderr.strip()[:200]!r}")

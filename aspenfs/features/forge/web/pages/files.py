@@ -2,7 +2,6 @@
 downloads.
 """
 
-import logging
 import posixpath
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -12,21 +11,18 @@ from typing import Any, Final
 from urllib.parse import quote
 
 import trio
-from starlette.responses import PlainTextResponse, Response
-from starlette.types import Receive, Scope, Send
+from starlette.responses import Response
 
 from aspenfs import errors
 from aspenfs.features.forge.core.history import GitTreeEntry
 from aspenfs.features.forge.core.names import HEADS
 from aspenfs.features.forge.core.refs.tags import commit_tags
-from aspenfs.features.forge.service.git_process import Sink
-from aspenfs.features.forge.web.downloads import send_range, while_connected
+from aspenfs.features.forge.service.git.git_process import Sink
 from aspenfs.features.forge.web.pages import submodules
 from aspenfs.features.forge.web.pages.repository_visit import CommitPath, RepositoryVisit, summary
-from aspenfs.features.site.api import WebPage, status_of
+from aspenfs.features.site.api import INERT, Download, WebPage
 from aspenfs.limits import KIB, MIB
-
-log = logging.getLogger(__name__)
+from aspenfs.web.downloads import send_range
 
 SHOWN_BYTES_MAX: Final = MIB  # of a file; a larger one can be downloaded
 SHOWN_LINES_MAX: Final = 20_000  # browsers take seconds for such a table
@@ -46,7 +42,6 @@ _IMAGES: Final = {
     b"png": "image/png", b"jpg": "image/jpeg", b"jpeg": "image/jpeg", b"gif": "image/gif",
     b"webp": "image/webp", b"svg": _SVG,
 }  # fmt: skip
-INERT: Final = {"content-security-policy": "default-src 'none'; style-src 'unsafe-inline'; sandbox"}
 
 
 async def location_values(repository_visit: RepositoryVisit, at: CommitPath) -> dict[str, Any]:
@@ -226,40 +221,3 @@ async def while_readable(
     """Runs `write` until the visitor loses its right to read. Raises like `Visitor.confirm`."""
     async with repository_visit.visitor.lasting(repository_visit.repository):
         await write(sink)
-
-
-class Download(Response):
-    """A response whose body `write` produces. An error before the first byte gets its status.
-    After it, the connection closes before the end, so no client takes the part for the whole.
-    """
-
-    def __init__(self, write: Callable[[Sink], Awaitable[None]], headers: dict[str, str], kind: str) -> None:
-        super().__init__(None, 200, headers, kind)
-        if "content-length" not in headers:
-            del self.headers["content-length"]
-        self._write = write
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        is_begun = False
-
-        async def write(data: bytes, is_last: bool = False) -> None:
-            nonlocal is_begun
-            if not is_begun:
-                is_begun = True
-                await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
-            await send({"type": "http.response.body", "body": data, "more_body": not is_last})
-
-        try:
-            if scope["method"] == "HEAD" or await while_connected(receive, partial(self._write, write)):
-                await write(b"", is_last=True)
-        except errors.AspenError as error:
-            if is_begun:
-                is_refused = isinstance(error, errors.AccessDenied | errors.NotPermitted)
-                log.log(
-                    logging.INFO if is_refused else logging.WARNING,
-                    "pages: a download was cut short: %s",
-                    error,
-                )
-            else:
-                headers = {**INERT, "x-content-type-options": "nosniff"}
-                await PlainTextResponse(f"{error}\n", status_of(error), headers)(scope, receive, send)

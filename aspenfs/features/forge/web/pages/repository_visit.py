@@ -113,6 +113,7 @@ class RepositoryVisit:
         shared = {
             "ssh_url": ssh_url,
             "repository": settings.name,
+            "repository_id": self.repository.id.hex(),  # each form declares it (`section.py`)
             "is_git": settings.kind == GIT,
             "description": settings.description,
             "badges": badges(self.repository),

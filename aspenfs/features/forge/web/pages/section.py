@@ -15,10 +15,11 @@ import trio
 from starlette.responses import RedirectResponse, Response
 
 from aspenfs import errors
-from aspenfs.access.core.router import Authorizer
+from aspenfs.features.access.core.router import Authorizer
 from aspenfs.features.forge.core.names import HEADS, SUFFIX, TAGS, check_repository
 from aspenfs.features.forge.core.policy import PIJUL
 from aspenfs.features.forge.core.ports import ANONYMOUS
+from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.short_urls import may_be_short_url
 from aspenfs.features.forge.core.tracker.items import ISSUE, PATCH
 from aspenfs.features.forge.pijul import page as pijul_page
@@ -145,6 +146,7 @@ async def _answer(service: ForgeService, visit: Visit) -> WebPage | Response:
     repository = visitor.find(name)
     if repository.settings.name != name:
         return _to_new_name(visit, repository.settings.name, below)
+    _require_shown_repository(visit, visitor, repository)
     if repository.settings.kind == PIJUL and page != b"settings":
         if page not in (b"", b"log"):
             raise errors.NotFound(
@@ -152,6 +154,25 @@ async def _answer(service: ForgeService, visit: Visit) -> WebPage | Response:
             )
         handler = pijul_page.log
     return await handler(RepositoryVisit(visit, visitor, repository, rest))
+
+
+def _require_shown_repository(visit: Visit, visitor: authentication.Visitor, repository: Repository) -> None:
+    """Raises Stale for a form from the page of a repository that has had this name before.
+
+    The error's page hands the typed texts back. The namesake's own page would offer to send them there.
+    """
+    shown_id = visit.shown.get("repository")
+    if shown_id in ("", repository.id.hex()):
+        return
+    whereabouts = "was renamed or deleted"
+    with suppress(ValueError, errors.Stale):  # it is no id, or that of a deleted repository
+        shown = visitor.service.forge.by_id(bytes.fromhex(shown_id))
+        if not shown.settings.deleted and visitor.may_read(shown):
+            whereabouts = f"is now called {shown.settings.name}"
+    raise errors.Stale(
+        f"the repository of your page {whereabouts}, and {repository.settings.name} is another one, "
+        "so nothing was done"
+    )
 
 
 async def _answer_short_url(service: ForgeService, visit: Visit) -> WebPage | Response:

@@ -8,7 +8,7 @@ from urllib.parse import quote
 from starlette.responses import Response
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.access.core.request import SecretsOperation
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.names import HEADS, check_repository, listed_patterns, printable_ref
 from aspenfs.features.forge.core.policy import (
@@ -89,7 +89,6 @@ async def _page(repository_visit: RepositoryVisit, removed: RefRule | None = Non
         matches=[await describe_matches(repository_visit.repository, rule) for rule in settings.rules],
         is_rule_removed=removed is not None,
         new_rule=_rule_fields(removed or RefRule("", fast_forward=True)),
-        repository_id=repository_visit.repository.id.hex(),
         contents=_contents(repository_visit),
         may_delete=visitor.may_manage(repository_visit.repository, SecretsOperation.DELETE),
     )
@@ -131,20 +130,19 @@ async def _perform(
     shown = repository_visit.visit.shown
     address = f"{repository_visit.base}/settings"
     params: dict[str, Any] = {"name": settings.name}
-    # The repository may have been deleted, and another one may have its name by now.
-    shown.require_unchanged("this repository", repository=repository_visit.repository.id.hex())
+    shown.require_declared()
     match form.get("action"):
         case "general":
             if edits := shown.edits(**_general_fields(repository_visit)):
                 params |= {name: text.strip() for name, text in edits.items()}
                 await METHODS["forge.set"](requester, params)
-            return address
+            return f"{address}?saved=general"
         case "access":
             await _save_access(repository_visit, requester)
-            return f"{address}#access"
+            return f"{address}?saved=access#access"
         case "rule":
             await _save_rule(repository_visit, requester)
-            return f"{address}#rules"
+            return f"{address}?saved=rules#rules"
         case "remove-rule":
             return await _page(repository_visit, await _remove_rule(repository_visit, requester))
         case "rename":
@@ -158,7 +156,7 @@ async def _perform(
                 raise errors.InvalidArgument(f"to delete the repository, type its name: {settings.name}")
             shown.require_unchanged("the content of this repository", contents=_contents(repository_visit))
             await METHODS["forge.delete"](requester, params)
-            return "/forge"
+            return "/forge?done=deleted"
     raise errors.InvalidArgument("unknown form: reload the page")
 
 

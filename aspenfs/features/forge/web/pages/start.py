@@ -10,7 +10,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.access.core.request import SecretsOperation
 from aspenfs.features.forge.core import activity, scopes
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.issue_store import IssueStore

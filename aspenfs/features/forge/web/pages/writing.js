@@ -4,70 +4,113 @@ const all = (selector, root = document) => [...root.querySelectorAll(selector)];
 
 // --- Drafts ---
 
-// A draft is {text, shown, isSent}. `shown` is the text with which an edit began. Without storage, the next
-// statement throws, and the page works as it does without scripts.
-const storedKeys = Object.keys(localStorage).filter((key) => key.startsWith("draft\n"));
+// A draft is {text, shown, sent}. `shown` is the text with which an edit began. `sent` is what `isStored` looks for,
+// once the draft was sent. Without storage, the first step throws, and the page works as it does without scripts.
+const draftKeys = () => Object.keys(localStorage).filter((key) => key.startsWith("draft\n"));
 const ownStart = `draft\n${page.user}\n`;
-const pageStart = `${ownStart}${page.subject}\n`;
+const repositoryStart = `${ownStart}${page.repository}/`;
+const pageStart = `${repositoryStart}${page.subject}\n`;
 const readDraft = (key) => JSON.parse(localStorage.getItem(key));
-const boxesIn = (root) => all(".writing textarea, input[name=title]", root);
+const BOXES = ".writing textarea, input[name=title], input[name=labels], aside label input, #merge [form]:not(button)";
+const MERGE_FIELDS = ["body:message", "method", "delete_branch"];
+const boxesIn = (root) => all(BOXES, root);
 const shownField = (box) => box.form.querySelector(`[name="shown.${box.name}"]`);
+const untouchedText = (box) => shownField(box)?.value ?? box.options?.[0].value ?? "";
+const isForNewItem = (box) => box.form.elements.title && !box.closest(".edit");
+
+function textOf(box) {
+  if (box.type !== "checkbox") return box.value;
+  return box.checked ? "on" : "";
+}
+
+function setText(box, text) {
+  if (box.type === "checkbox") box.checked = Boolean(text);
+  else box.value = text;
+}
 
 function keyOf(box) {
   const edited = box.closest(".edit")?.parentElement.id;
   return pageStart + (edited ? `${edited} ${box.name}` : box.name);
 }
 
-// As `digest` in filters.py: the CRC-32 of a text without its white space.
+// As `_digest` in writing.py: the CRC-32 of a text without its white space.
 function digest(text) {
   let crc = -1;
   for (const byte of new TextEncoder().encode(text.replace(/[\t-\r ]/g, ""))) {
     crc ^= byte;
     for (let bit = 0; bit < 8; bit++) crc = (crc >>> 1) ^ (crc & 1 ? 0xedb88320 : 0);
   }
-  return String(~crc >>> 0);
+  return ~crc >>> 0;
 }
 
-function save(box, isSent = false) {
-  const shown = shownField(box)?.value ?? "";
-  if (box.value.trim() === shown.trim()) localStorage.removeItem(keyOf(box));
-  else localStorage.setItem(keyOf(box), JSON.stringify({ text: box.value, shown, isSent }));
+function save(box, sent = null) {
+  const [text, shown] = [textOf(box), untouchedText(box)];
+  if (text.trim() === shown.trim()) localStorage.removeItem(keyOf(box));
+  else localStorage.setItem(keyOf(box), JSON.stringify({ text, shown, sent }));
 }
 
-// A sent draft goes only when a page shows its text, because the answer may be an error or the sign-in page.
+// The answer may be an error or the sign-in page, so a draft stays until a page shows that it was stored.
+// That of an edit then equals its box, and those of a merge end with the merge.
+function noteSending(box) {
+  const isNamesOrTarget = box.closest("aside");
+  if (isNamesOrTarget) {
+    // They are stored in another spelling and order, so no page could tell. Each refusal hands them back.
+    localStorage.removeItem(keyOf(box));
+  } else if (!box.closest(".edit, #merge")) {
+    const text = isForNewItem(box) ? box.form.elements.title.value : box.value;
+    save(box, { digest: digest(text), after: Number(page.newest) });
+  }
+}
+
+// The same text with an earlier number was there before, and says nothing about this draft.
+function isStored(key, { sent }) {
+  const stored = JSON.parse(page.stored);
+  if (key.startsWith(pageStart) && MERGE_FIELDS.includes(key.slice(pageStart.length))) return stored.is_merged;
+  const matches = ([textDigest, number]) => textDigest === sent?.digest && number > sent.after;
+  if (key.startsWith(pageStart)) return stored.comments.some(matches);
+  return key.startsWith(repositoryStart + stored.opened_at) && stored.titles.some(matches);
+}
+
 function dropStoredDrafts() {
-  const stored = new Set(all("[data-digest]").map((text) => text.dataset.digest));
-  for (const key of storedKeys) {
-    const draft = readDraft(key);
-    const isStored = draft.isSent && stored.has(digest(draft.text));
-    if (isStored || !key.startsWith(ownStart)) localStorage.removeItem(key);
+  for (const key of draftKeys()) {
+    if (!key.startsWith(ownStart) || isStored(key, readDraft(key))) localStorage.removeItem(key);
+  }
+}
+
+// Release 0.11.0 has kept drafts by their repository's address.
+function adoptFormerDrafts() {
+  const formerStart = `${ownStart}${page.base}/`;
+  for (const key of draftKeys().filter((candidate) => candidate.startsWith(formerStart))) {
+    localStorage.setItem(repositoryStart + key.slice(formerStart.length), localStorage.getItem(key));
+    localStorage.removeItem(key);
   }
 }
 
 function unfold(box) {
-  box.closest(".edit, footer > details")?.setAttribute("open", "");
+  box.closest(".edit, footer > details, aside details")?.setAttribute("open", "");
   box.closest(".thread")?.setAttribute("open", "");
 }
 
 function fill(box, draft) {
-  box.value = draft.text;
+  setText(box, draft.text);
   if (shownField(box)) shownField(box).value = draft.shown; // so that it overwrites no later edit unseen
+  unfold(box);
 }
 
 function restore(box) {
   const draft = readDraft(keyOf(box));
   box.autocomplete = "off"; // else Back would fill in a text that was sent
   if (!draft) {
-    if (box.form.matches("#reply")) save(box); // the daemon may have handed a text back
-    return;
+    if (box.form.matches("#reply, aside form")) save(box); // the daemon may have handed a text back
+  } else if (textOf(box).trim() === draft.text.trim()) {
+    save(box); // an edit was stored, or a refusal has handed it back, perhaps with a newer text to replace
+    if (readDraft(keyOf(box))) unfold(box);
+  } else {
+    fill(box, draft);
   }
-  unfold(box);
-  if (box.value === draft.text) save(box); // a refusal has handed it back, perhaps with a newer text to replace
-  else fill(box, draft);
 }
 
 const typedInThisTab = new WeakSet(); // the boxes
-const isForNewItem = (box) => box.form.elements.title && !box.closest(".edit");
 
 // Another tab has changed, sent or discarded a draft. This tab must not send or save an older copy of it.
 function followOtherTab({ key, oldValue }) {
@@ -77,12 +120,11 @@ function followOtherTab({ key, oldValue }) {
   if (isForNewItem(box) && typedInThisTab.has(box)) {
     // The tabs may write two issues or patches, which share a key. It is free again once the other is filed.
     const former = JSON.parse(oldValue);
-    if (!draft && former?.isSent && !former.text.includes(box.value)) save(box);
+    if (!draft && former?.sent && !former.text.includes(box.value)) save(box);
   } else if (draft) {
-    unfold(box);
     fill(box, draft);
   } else {
-    box.value = shownField(box)?.value ?? "";
+    setText(box, untouchedText(box));
   }
   countUnsent();
 }
@@ -95,7 +137,8 @@ function countUnsent() {
 // --- The buttons of a box: Write, Preview and Discard ---
 
 async function post(address, fields) {
-  const answer = await fetch(address, { method: "POST", body: new URLSearchParams(fields) });
+  const body = new URLSearchParams({ ...fields, "shown.repository": page.repository });
+  const answer = await fetch(address, { method: "POST", body });
   return new DOMParser().parseFromString(await answer.text(), "text/html");
 }
 
@@ -191,7 +234,7 @@ async function commentOnLine(button) {
 }
 
 async function restoreLineComments() {
-  const keys = Object.keys(localStorage).filter((key) => key.startsWith(pageStart));
+  const keys = draftKeys().filter((key) => key.startsWith(pageStart));
   const names = keys.map((key) => key.slice(pageStart.length)).filter((name) => /:(old|new):/.test(name));
   if (!names.length || !page.boxes) return;
   const boxes = await addBoxes(page.boxes, Object.fromEntries(names.map((name) => [name, "typed"]))).catch(() => []);
@@ -201,7 +244,7 @@ async function restoreLineComments() {
 
 // --- The place in a diff, and its folded files ---
 
-const foldedKey = `folded\n${page.subject}`;
+const foldedKey = `folded\n${page.repository}/${page.subject}`;
 
 function restoreFolds() {
   for (const path of JSON.parse(sessionStorage.getItem(foldedKey)) ?? []) fileOf(path)?.removeAttribute("open");
@@ -239,6 +282,7 @@ function markPresentFile() {
 
 // --- The start ---
 
+adoptFormerDrafts();
 dropStoredDrafts();
 equip(document);
 restoreFolds();
@@ -256,7 +300,7 @@ addEventListener("input", (event) => {
 addEventListener("storage", followOtherTab);
 addEventListener("submit", (event) => {
   for (const box of boxesIn(document)) {
-    if (box.form === event.target && readDraft(keyOf(box))) save(box, true);
+    if (box.form === event.target && readDraft(keyOf(box))) noteSending(box);
   }
   rememberPlace(event.submitter);
 });

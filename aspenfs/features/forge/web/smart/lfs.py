@@ -20,16 +20,15 @@ from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service import lfs
 from aspenfs.features.forge.web.authentication import Visitor
-from aspenfs.features.forge.web.downloads import send_range, while_connected
 from aspenfs.features.forge.web.smart.exchange import HttpExchange
 from aspenfs.limits import CHUNK_BYTES_MAX, HTTP_SMALL_BODY_BYTES
+from aspenfs.web.downloads import requested_part, send_range, while_connected
 from aspenfs.web.json_body import parse
 from aspenfs.web.worker import client_of
 
 MEDIA_TYPE: Final = "application/vnd.git-lfs+json"
 BATCH_OBJECTS_MAX: Final = 500  # git-lfs sends 100; they fit a small body
 _ANONYMOUS_PIECE_BYTES: Final = CHUNK_BYTES_MAX // 4  # in memory for each download that anybody can start
-_RANGE: Final = re.compile(r"bytes=(\d{0,19})-(\d{0,19})")
 _UNLOCK: Final = re.compile("locks/([^/]+)/unlock")
 
 Json = Mapping[str, Any]
@@ -156,19 +155,7 @@ async def _download(exchange: HttpExchange, visitor: Visitor, repository: Reposi
     if stored is None:
         raise missing_error(repository, oid)
     reader = LfsReader(repository.lfs, stored)
-    tag = f'"{oid}"'
-    is_same_object = headers.get("if-range", tag) == tag
-    part = _range(headers.get("range", ""), stored.size) if is_same_object else None
-    span = range(stored.size) if part is None else part
-    more = {"content-length": str(len(span)), "accept-ranges": "bytes", "etag": tag}
-    if part is None:
-        status = 200
-    elif part:
-        status = 206
-        more["content-range"] = f"bytes {part[0]}-{part[-1]}/{stored.size}"
-    else:  # the range has none of the object's bytes
-        status = 416
-        more["content-range"] = f"bytes */{stored.size}"
+    status, span, more = requested_part(headers, stored.size, oid)
     step = _ANONYMOUS_PIECE_BYTES if visitor.is_anonymous else CHUNK_BYTES_MAX
     await exchange.read_all(0)
     await exchange.begin(
@@ -177,17 +164,6 @@ async def _download(exchange: HttpExchange, visitor: Visitor, repository: Reposi
     send = partial(send_range, reader.read, span, step, exchange.write)
     if exchange.request.scope["method"] == "HEAD" or await while_connected(exchange.wait_gone, send):
         await exchange.end()
-
-
-def _range(header: str, size: int) -> range | None:
-    """Returns the bytes that a Range header asks for, or None if it is to be ignored (RFC 9110 §14.1.2)."""
-    matched = _RANGE.fullmatch(header)
-    first, last = matched.groups() if matched else ("", "")
-    if not first:  # `bytes=-500` asks for the last 500
-        return range(max(size - int(last), 0), size) if last else None
-    if last and int(last) < int(first):
-        return None
-    return range(min(int(first), size), min(int(last or size) + 1, size))
 
 
 # --- locks ---

@@ -11,7 +11,7 @@ from typing import Final
 from starlette.routing import BaseRoute, Match, Route
 
 from aspenfs import errors
-from aspenfs.access.web.envelope import status_of
+from aspenfs.features.access.web.envelope import status_of
 from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.policy import GIT, PIJUL
 from aspenfs.features.forge.core.repository import Repository
@@ -21,6 +21,7 @@ from aspenfs.features.forge.web import authentication
 from aspenfs.features.forge.web.smart import checks, lfs, receive_pack, upload_pack
 from aspenfs.features.forge.web.smart.exchange import HttpExchange, reason
 from aspenfs.web.worker import Receive, Scope, Send
+lazy from aspenfs.features.forge.pijul.remote import HttpRemote
 
 Handler = Callable[[HttpExchange, authentication.Visitor, Repository], Awaitable[None]]
 
@@ -38,8 +39,6 @@ _STATUS: Final = (
 
 
 def routes(service: ForgeService) -> list[BaseRoute]:
-    from aspenfs.features.forge.pijul.remote import HttpRemote  # which imports this package
-
     servers: dict[str, upload_pack.UploadPackServer | receive_pack.ReceivePackServer] = {
         upload_pack.SERVICE: upload_pack.UploadPackServer(service.host.git),
         receive_pack.SERVICE: receive_pack.ReceivePackServer(service),

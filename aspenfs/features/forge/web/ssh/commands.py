@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.identity.ssh_keys import fingerprint_of
+from aspenfs.features.access.core.identity.index import IdentityIndex
+from aspenfs.features.access.core.identity.ssh_keys import fingerprint_of
 from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.policy import GIT, PIJUL
 from aspenfs.features.forge.pijul import remote
@@ -24,7 +24,7 @@ from aspenfs.features.forge.web.ssh import lfs_transfer
 from aspenfs.features.forge.web.ssh.session import SshSession
 from aspenfs.features.forge.web.ssh.transfers import GitTransfers
 from aspenfs.host import descriptors
-from aspenfs.host.entrances import EntranceRequest, Requester
+from aspenfs.monitoring.entrances import EntranceRequest, Requester
 
 log = logging.getLogger(__name__)
 

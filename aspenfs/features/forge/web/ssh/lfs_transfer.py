@@ -18,18 +18,18 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.web.envelope import status_of
+from aspenfs.features.access.web.envelope import status_of
 from aspenfs.features.forge.core import pkt_line
 from aspenfs.features.forge.core.lfs import locks
 from aspenfs.features.forge.core.lfs.pointers import Pointer, check_pointer
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.service.lfs import receive
 from aspenfs.features.forge.web.authentication import Visitor
-from aspenfs.features.forge.web.downloads import send_range
 from aspenfs.features.forge.web.smart import lfs
 from aspenfs.features.forge.web.smart.exchange import reason
 from aspenfs.features.forge.web.ssh.session import SshSession
 from aspenfs.limits import CHUNK_BYTES_MAX, HTTP_SMALL_BODY_BYTES
+from aspenfs.web.downloads import send_range
 
 _DELIMITER: Final = b"0001"
 _EXPIRED: Final = " expires-at=2000-01-01T00:00:00Z"  # for a missing object; the docstring above says why

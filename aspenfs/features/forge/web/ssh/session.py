@@ -8,7 +8,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.identity.ssh_keys import fingerprint_of
+from aspenfs.features.access.core.identity.ssh_keys import fingerprint_of
 from aspenfs.features.forge.service import ssh_certificates
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.service.ssh_socket import SshSettings

@@ -23,12 +23,12 @@ from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_REFUSED, Failure, escape_bytes, failures, print_json
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.features.kv.cli.etcd_import.source import SourceCompacted, SourceEtcd, SourceKey
+from aspenfs.formats.text import json_bytes
 from aspenfs.host import user_files
-from aspenfs.host.paths import scratch_directory
+from aspenfs.host.state_directory.paths import scratch_directory
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
 from aspenfs.outgoing.tls import client_context
 from aspenfs.state_machine.types import prefix_end
-from aspenfs.text import json_bytes
 
 READS_MAX: Final = 5  # attempts to read all keys before etcd compacts their revision
 BATCH_BYTES: Final = VALUE_BYTES_MAX // 2  # of keys and values in one transaction, unless it has one key only
@@ -269,6 +269,7 @@ Examples:
 @click.pass_obj
 def import_(
     settings: GlobalOptions,
+    *,
     address: str,
     prefix: str,
     overwrite: bool,

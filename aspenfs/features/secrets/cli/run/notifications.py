@@ -18,7 +18,7 @@ from functools import partial
 from typing import Final
 
 from aspenfs.features.secrets.cli.run.process import fork, say
-from aspenfs.host import descendants
+from aspenfs.host.processes import descendants
 
 _START_S_MAX: Final = 90.0  # for which the watchdog spares a restarted program: the default TimeoutStartSec=
 _SEND_S_MAX: Final = 5.0  # for which a busy systemd can delay signals

@@ -14,7 +14,7 @@ import click
 
 from aspenfs.console.output import Failure, escape_bytes
 from aspenfs.console.user_command import as_in_a_shell, cannot_run
-from aspenfs.host import descendants
+from aspenfs.host.processes import descendants
 
 EXIT_FAILED: Final = 125  # as env(1)
 

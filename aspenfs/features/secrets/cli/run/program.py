@@ -22,7 +22,7 @@ from aspenfs.features.secrets.cli.run.notifications import Notifications
 from aspenfs.features.secrets.cli.run.pending_signals import SLEEP_S_MAX, ReceivedSignal
 from aspenfs.features.secrets.cli.run.process import say
 from aspenfs.features.secrets.cli.run.watcher import Precautions, Progress, Watcher
-from aspenfs.host import descendants
+from aspenfs.host.processes import descendants
 
 _LOOK_S: Final = 0.1  # between two polls: only the end of a child raises SIGCHLD, not that of any descendant
 _SIGNALS: Final = signal.valid_signals()

@@ -19,7 +19,7 @@ from aspenfs.console.user_command import as_in_a_shell
 from aspenfs.features.secrets.cli.run.inputs import REPEAT_S, Inputs, InputState
 from aspenfs.features.secrets.cli.run.process import environment
 from aspenfs.features.secrets.cli.run.turns import Turns
-from aspenfs.host import descendants
+from aspenfs.host.processes import descendants
 
 CHECK_S_MAX: Final = 60  # a check that hangs would hold back the repair too
 

@@ -1,8 +1,9 @@
-"""Lets the working directory of `aspen run` follow a watched link, such as a branch or `current`.
+"""Lets the working directory of `aspen run` follow a watched path, such as a branch, `current` or `live`.
 
-The kernel resolves the link once, at chdir(2), so each child would inherit the first commit or release. Only
-links on the paths of --watch count. A link inside a watched directory does not, or everybody who may add a
-setting there could choose the program's code.
+The kernel resolves the path once, at chdir(2), so each child would inherit the first commit or release. Only
+links on the paths of --watch count. One inside a watched directory does not, since the program may have
+been started by its target's own name. Without a link, the directory is entered by its own name, so whoever
+may replace it chooses where the program starts.
 """
 
 import errno
@@ -18,56 +19,63 @@ from aspenfs.host import presence
 
 
 class WorkingDirectory(NamedTuple):
-    by_link: str
+    by_name: str
     real: str  # where that led when the inputs were read, so that the program gets what the check has seen
 
     @classmethod
-    def resolve(cls, by_link: str) -> WorkingDirectory:
+    def resolve(cls, by_name: str) -> WorkingDirectory:
         """Follows the links in a path. Raises OSError if no child could enter that directory."""
-        real = os.path.realpath(by_link, strict=True)
+        real = os.path.realpath(by_name, strict=True)
         os.stat(f"{real}/.")  # needs the right to search, as chdir(2) does
-        return cls(by_link, real)
+        return cls(by_name, real)
 
     def to_enter(self) -> str:
         """Raises OSError."""
         # While the former program was ending, a further deployment may have removed the directory.
-        return self.real if presence.is_dir(self.real) else self.by_link
+        return self.real if presence.is_dir(self.real) else self.by_name
 
     def enter(self) -> None:
         """Makes it this process's working directory. Raises Failure."""
         try:
             os.chdir(self.to_enter())
         except OSError as error:
-            cause = f"cannot enter {shown(self.by_link)}: {error.strerror}"
+            cause = f"cannot enter {shown(self.by_name)}: {error.strerror}"
             raise Failure(cause, advice="restore it, and start again", exit_code=EXIT_FAILED) from None
 
     def variables(self) -> dict[bytes, bytes]:
         """Returns the replacement for an inherited PWD, which may name the former directory."""
-        return {b"PWD": os.fsencode(self.by_link)} if "PWD" in os.environ else {}
+        return {b"PWD": os.fsencode(self.by_name)} if "PWD" in os.environ else {}
 
 
-def path_by_link(watched: Sequence[str]) -> str | None:
-    """Returns the working directory by way of the watched link whose target is nearest above it, if any.
+class _Way(NamedTuple):
+    """A name of the working directory. Of two ways, the lesser one is preferred."""
+
+    has_no_link: bool
+    depth: int  # of the working directory below the watched path's part
+    name: str
+
+
+def watched_name(watched: Sequence[str]) -> str | None:
+    """Returns the working directory by way of a watched path, if it lies on that path or below it.
 
     Raises OSError if the mount does not serve.
     """
-    parts = [part for path in map(Path, watched) for part in (path, *path.parents)]
-    ways = [way for part in parts if (way := _way_through(part))]
-    if not ways:
-        return None
-    link, rest = min(ways, key=lambda way: len(way[1].parts))
-    return str(link / rest)
+    paths = list(map(Path, watched))
+    parts = [part for path in paths for part in (path, *path.parents)]
+    ways = [way for part in parts if (way := _way_through(part, is_watched=part in paths))]
+    return min(ways).name if ways else None
 
 
-def _way_through(path: Path) -> tuple[Path, Path] | None:
-    """Returns a link's absolute path, and the way from its target down to the working directory."""
+def _way_through(part: Path, *, is_watched: bool) -> _Way | None:
+    """Returns the way through a watched path or one of its parents, if there is one."""
     try:
-        link = Path(os.path.abspath(path))
-        if not presence.is_symlink(link):
-            return None
-        target = os.path.realpath(link, strict=True)
+        path = Path(os.path.abspath(part))
+        is_link = presence.is_symlink(path)
+        target = Path(os.path.realpath(path, strict=True))
         here = Path.cwd()
-        if not here.is_relative_to(target):
+        # Other parents count only for themselves, or `/` would lead to every directory.
+        leads_here = here.is_relative_to(target) if is_link or is_watched else here == target
+        if not leads_here:
             return None
         os.stat(f"{here}/.")
     except OSError as error:
@@ -75,7 +83,8 @@ def _way_through(path: Path) -> tuple[Path, Path] | None:
         if error.errno in REFUSALS:
             return None
         raise
-    return link, here.relative_to(target)
+    rest = here.relative_to(target)
+    return _Way(path == target, len(rest.parts), str(path / rest))
 
 
 def is_gone(directory: str) -> bool:

@@ -4,9 +4,9 @@ Like policies, these must give nobody more rights than in the source. So an item
 that it names means something else here, and no role for logins is written while a restriction on an entity or
 a group is missing. Ids and mount accessors differ between the two systems; `translate` maps them in texts.
 
-*Theirs* and *there* mean the source, and *ours* and *here* mean this cluster. Each item ends in
+`source` is an item as the source has it, and `local` its counterpart in this cluster. Each item ends in
 `Importer.decide`, which writes it if it is `absent`, but only with --overwrite if it `differs`. A *hindrance*
-is the result that a role gets in place of being written.
+is the result that a role gets in place of being written; `finish` finds the one that holds for all logins.
 """
 
 import base64
@@ -21,11 +21,11 @@ from graphlib import TopologicalSorter
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.access.core import routes
-from aspenfs.access.core.identity.names import is_generated
-from aspenfs.access.core.identity.rows import grant_name
-from aspenfs.access.core.request import JSON, SecretsOperation
-from aspenfs.access.core.schema import RouteMatch
+from aspenfs.features.access.core import routes
+from aspenfs.features.access.core.identity.names import is_generated
+from aspenfs.features.access.core.identity.rows import grant_name
+from aspenfs.features.access.core.request import JSON, SecretsOperation
+from aspenfs.features.access.core.schema import RouteMatch
 from aspenfs.features.secrets.cli.vault_import.importer import (
     DEFAULT_TTL_S,
     DIFFERS,
@@ -34,6 +34,7 @@ from aspenfs.features.secrets.cli.vault_import.importer import (
     LEFT_OUT,
     ROLE_LISTS,
     UNCHANGED,
+    Content,
     Importer,
     ImportResult,
     LocalSecrets,
@@ -75,26 +76,26 @@ class AccessImport:
 
     def __init__(
         self,
-        there: SourceVault,
-        here: LocalSecrets,
+        source_api: SourceVault,
+        local_api: LocalSecrets,
         importer: Importer,
         attempt: Attempt,
         copied: Mapping[str, str] = {},
     ) -> None:
         self._copied = copied
-        self._source = there
-        self._destination = here
+        self._source_api = source_api
+        self._local_api = local_api
         self._importer = importer
         self._attempt = attempt
         self.unlike: dict[str, str] = {}
         self._methods: list[_Method] = []
         self._ids: dict[str, str] = {}  # the local accessor or id for each of the source's
         self._differing_ids: dict[str, str] = {}  # the same for identities that differ, and stay as they are
-        # The entities and groups of both sides.
-        self._theirs: dict[str, Mapping[str, JSON]] = {"entity": {}, "group": {}}  # by id
-        self._ours: dict[str, dict[str, JSON]] = {"entity": {}, "group": {}}  # by name in lower case
+        # By kind, the source's identities by id, and the local ones by name in lower case.
+        self._source_identities: dict[str, Mapping[str, JSON]] = {"entity": {}, "group": {}}
+        self._local_identities: dict[str, dict[str, JSON]] = {"entity": {}, "group": {}}
         self._plan: PolicyPlan | None = None
-        self._hindrance: ImportResult | None = None  # set once logins here would lack a restriction
+        self._unreadable_identities: ImportResult | None = None  # set if the source hides a kind of them
 
     def translate(self, text: str) -> str:
         """Returns a policy or a role's field with the local accessors and group ids in its templates."""
@@ -105,7 +106,7 @@ class AccessImport:
     def prepare(self) -> None:
         """Makes the auth methods and groups, still empty, since templates name their accessors and ids."""
         try:
-            methods = self._source.read("sys/auth") or {}
+            methods = self._source_api.read("sys/auth") or {}
         except Refused:  # `left_behind` reports it
             return
         for name, method in sorted(methods.items()):
@@ -114,127 +115,133 @@ class AccessImport:
                 self._attempt("methods", path, partial(self._method, path, method))
         for kind in ("entity", "group"):
             self._read_identities(kind)
-        for group in self._theirs["group"].values():
+        for group in self._source_identities["group"].values():
             self._make_group(group)
 
     def _read_identities(self, kind: str) -> None:
         """Reads the entities or groups of both sides. If the source hides them, no role is imported."""
         try:
-            self._theirs[kind] = _read_all(self._source, kind)
+            self._source_identities[kind] = _read_all(self._source_api, kind)
         except Refused as refused:
             result = ImportResult(LEFT_OUT, f"identity/{kind} cannot be read from the source: {refused}")
-            self._hindrance = self._attempt("identities", f"identity/{kind}", lambda: result)
-        if self._theirs[kind]:
-            local = _read_all(self._destination, kind).values()
-            self._ours[kind] = {identity["name"].lower(): identity for identity in local}
+            self._unreadable_identities = self._attempt("identities", f"identity/{kind}", lambda: result)
+        if self._source_identities[kind]:
+            identities = _read_all(self._local_api, kind).values()
+            self._local_identities[kind] = {identity["name"].lower(): identity for identity in identities}
 
-    def _method(self, path: str, theirs: JSON) -> ImportResult:
+    def _method(self, path: str, source: JSON) -> ImportResult:
         """Enables or tunes the local auth method at `path`, and notes its accessor."""
-        kind = theirs["type"]
+        kind = source["type"]
         name = path.removeprefix("auth/")
-        ours = self._destination.read("sys/auth").get(f"{name}/")
-        if ours is not None and ours["type"] != kind:
-            self.unlike[path] = f"has the type {ours['type']} here and {kind} in the source"
+        local = self._local_api.read("sys/auth").get(f"{name}/")
+        if local is not None and local["type"] != kind:
+            self.unlike[path] = f"has the type {local['type']} here and {kind} in the source"
             return ImportResult(
                 FAILED, f"it {self.unlike[path]}; move this cluster's method with sys/remount"
             )
         try:
-            tuned = self._source.read(f"sys/mounts/{path}/tune") or {}
+            tuned = self._source_api.read(f"sys/mounts/{path}/tune") or {}
         except Refused as refused:
             return ImportResult(
                 LEFT_OUT, f"it was not imported, since its tuning cannot be read from the source: {refused}"
             )
-        self._importer.note_fields(path, "auth method", theirs, tuned)
+        self._importer.note_fields(path, "auth method", source, tuned)
         limits = {name: tuned[name] for name, usual in _UNTUNED.items() if tuned.get(name, usual) != usual}
         lockout = {
             f"lockout_{name}": value for name in _LOCKOUT if (value := tuned.get(f"user_lockout_{name}"))
         }
         config = {**limits, "user_lockout_config": lockout}
-        if ours is None:
-            data = {"type": kind, "description": theirs.get("description") or "", "config": config}
-            enable = partial(self._destination, "update", f"sys/{path}", data)
+        if local is None:
+            data = {"type": kind, "description": source.get("description") or "", "config": config}
+            enable = partial(self._local_api, "update", f"sys/{path}", data)
             result = self._importer.decide("", enable, absent=True)
             origin = Origin(f"sys/{path}", f"sys/{path}", items=f"{path}/{ROLE_LISTS[kind]}/")
             result = result._replace(origin=origin)
-            ours = self._destination.read("sys/auth").get(f"{name}/")
+            local = self._local_api.read("sys/auth").get(f"{name}/")
         else:
-            local_tuning = self._destination.read(f"sys/{path}/tune")
+            local_tuning = self._local_api.read(f"sys/{path}/tune")
             # The lockout is written as lockout_NAME, but read as user_lockout_NAME.
             wanted = limits | {f"user_{name}": value for name, value in lockout.items()}
             differs = _differences(wanted, local_tuning)
             is_untuned = not _differences(_UNTUNED, local_tuning)  # then tuning it overwrites nothing
-            write = partial(self._destination, "update", f"sys/{path}/tune", config)
+            write = partial(self._local_api, "update", f"sys/{path}/tune", config)
             result = self._importer.decide(differs, write, absent=bool(differs) and is_untuned)
         if result.outcome != DIFFERS:
             self._methods.append(_Method(path, kind))
-            accessor = theirs.get("accessor", path)
-            self._ids[accessor] = ours["accessor"] if ours else accessor  # a dry run has none
+            accessor = source.get("accessor", path)
+            self._ids[accessor] = local["accessor"] if local else accessor  # a dry run has none
         return result
 
     def _make_group(self, group: JSON) -> None:
         """Makes an empty local group, marked `is_new`, unless one has that name. Notes its id."""
         name = group["name"].lower()
         try:
-            if name not in self._ours["group"] and not self._importer.dry_run:
-                created = self._destination(
+            if name not in self._local_identities["group"] and not self._importer.dry_run:
+                created = self._local_api(
                     "update", "identity/group", {"name": group["name"], "type": group["type"]}
                 )
-                self._ours["group"][name] = {
-                    **self._destination.read(f"identity/group/id/{created['id']}"),
+                self._local_identities["group"][name] = {
+                    **self._local_api.read(f"identity/group/id/{created['id']}"),
                     "is_new": True,
                 }
         except errors.InvalidArgument, errors.UpgradeNeeded:
             return  # `_group` tries again, and reports it
-        if name in self._ours["group"]:
-            self._ids[group["id"]] = self._ours["group"][name]["id"]
+        if name in self._local_identities["group"]:
+            self._ids[group["id"]] = self._local_identities["group"][name]["id"]
 
     # --- after the policies ---
 
     def finish(self, plan: PolicyPlan, has_second_factor: bool) -> None:
-        """Imports entities and groups, and only then the roles by which their people can log in."""
+        """Imports entities and groups, and only then the roles by which their people can log in.
+
+        No role is written if logins would lack a restriction: one of an identity that is unreadable or was
+        not imported, or a second factor. The roles report the last such hindrance.
+        """
         self._plan = plan
-        groups = self._theirs["group"]
+        groups = self._source_identities["group"]
+        hindrance = self._unreadable_identities
         if has_second_factor:
-            self._hindrance = ImportResult(
+            hindrance = ImportResult(
                 FAILED, "logins to the source may need a second factor, which cannot be copied"
             )
         owners = {  # the local entity that has each alias
             _key(alias): entity
-            for entity in self._ours["entity"].values()
+            for entity in self._local_identities["entity"].values()
             for alias in entity["aliases"] or ()
         }
-        for entity in self._theirs["entity"].values():
-            self._identity("entity", entity, partial(self._entity, entity, owners))
+        for entity in self._source_identities["entity"].values():
+            hindrance = self._identity("entity", entity, partial(self._entity, entity, owners)) or hindrance
         subgroups = {
             id_: groups.keys() & (group.get("member_group_ids") or ()) for id_, group in groups.items()
         }
         for id_ in TopologicalSorter(subgroups).static_order():  # each group comes after its members
-            self._identity("group", groups[id_], partial(self._group, groups[id_]))
+            hindrance = self._identity("group", groups[id_], partial(self._group, groups[id_])) or hindrance
         for method in self._methods:
-            self._roles_of(method)
+            self._roles_of(method, hindrance)
 
-    def _identity(self, kind: str, theirs: JSON, take: Callable[[], ImportResult]) -> None:
-        """Imports an entity or a group by `take`. If one that restricts logins fails, no role comes."""
-        path = f"identity/{kind}/name/{theirs['name']}"
-        self._importer.note_fields(f"identity/{kind}", "identities", theirs)
+    def _identity(self, kind: str, source: JSON, take: Callable[[], ImportResult]) -> ImportResult | None:
+        """Imports an entity or a group by `take`. Returns a hindrance if one that restricts logins fails."""
+        path = f"identity/{kind}/name/{source['name']}"
+        self._importer.note_fields(f"identity/{kind}", "identities", source)
         result = self._attempt("identities", path, take)
         if result.outcome not in (DIFFERS, FAILED):
-            return
-        self._ids.pop(theirs["id"], None)
-        if (ours := self._ours[kind].get(theirs["name"].lower())) is not None:
-            self._differing_ids[theirs["id"]] = ours["id"]
+            return None
+        self._ids.pop(source["id"], None)
+        if (local := self._local_identities[kind].get(source["name"].lower())) is not None:
+            self._differing_ids[source["id"]] = local["id"]
         assert self._plan is not None
-        if theirs.get("disabled") or any(map(self._plan.restricts_others, self._all_policies(theirs))):
-            self._hindrance = ImportResult(
+        if source.get("disabled") or any(map(self._plan.restricts_others, self._all_policies(source))):
+            return ImportResult(
                 FAILED, f"{path} restricts logins in the source, but would not here: fix it first"
             )
+        return None
 
-    def _all_policies(self, theirs: JSON) -> set[str]:
+    def _all_policies(self, source: JSON) -> set[str]:
         """Returns the policies of an entity or a group of the source, with those of all groups above it."""
-        groups = self._theirs["group"]
+        groups = self._source_identities["group"]
         policies = set[str]()
         seen = set[str]()
-        waiting = [theirs]
+        waiting = [source]
         while waiting:
             identity = waiting.pop()
             policies.update(identity.get("policies") or ())
@@ -274,22 +281,22 @@ class AccessImport:
         note = f"its aliases at {', '.join(lost)}" if lost else ""
         return writable, note
 
-    def _write_identity(self, kind: str, data: JSON, ours: JSON | None, aliases: Mapping[Any, JSON]) -> None:
+    def _write_identity(self, kind: str, data: JSON, local: JSON | None, aliases: Mapping[Any, JSON]) -> None:
         """Writes an entity or a group, and makes its aliases equal to `aliases`."""
-        path = f"identity/{kind}" + (f"/id/{ours['id']}" if ours else "")
-        answer = self._destination("update", path, data)
-        local_id = (ours or answer)["id"]
-        local_aliases = _own_aliases(ours or {})
+        path = f"identity/{kind}" + (f"/id/{local['id']}" if local else "")
+        answer = self._local_api("update", path, data)
+        local_id = (local or answer)["id"]
+        local_aliases = _own_aliases(local or {})
         for name, alias in local_aliases.items():
             if name not in aliases or _differences(aliases[name], alias):
-                self._destination("delete", f"identity/{kind}-alias/id/{alias['id']}")
+                self._local_api("delete", f"identity/{kind}-alias/id/{alias['id']}")
         for name, alias in aliases.items():
             if name not in local_aliases or _differences(alias, local_aliases[name]):
-                self._destination("update", f"identity/{kind}-alias", {**alias, "canonical_id": local_id})
-        self._ours[kind][data["name"].lower()] = {"id": local_id}
+                self._local_api("update", f"identity/{kind}-alias", {**alias, "canonical_id": local_id})
+        self._local_identities[kind][data["name"].lower()] = {"id": local_id}
 
     def _take_identity(
-        self, kind: str, theirs: JSON, data: JSON, *, differs: str = "", is_unset: bool = False
+        self, kind: str, source: JSON, data: JSON, *, differs: str = "", is_unset: bool = False
     ) -> ImportResult:
         """Compares an entity or a group with the local one of its name, and writes `data` if it may.
 
@@ -297,81 +304,83 @@ class AccessImport:
         the local group is still empty, so that filling it overwrites nothing.
         """
         self._check_policies(data)
-        ours = self._ours[kind].get(theirs["name"].lower())
-        aliases, lost = self._aliases(_own_aliases(theirs).values())
-        local_aliases = _own_aliases(ours or {})
-        grants = _grants(ours or {})
+        local = self._local_identities[kind].get(source["name"].lower())
+        aliases, lost = self._aliases(_own_aliases(source).values())
+        local_aliases = _own_aliases(local or {})
+        grants = _grants(local or {})
         data = {**data, "policies": [*data["policies"], *grants]}
-        if ours is not None and not is_unset:
+        if local is not None and not is_unset:
             has_others = any(
                 name not in aliases or _differences(aliases[name], local_aliases[name])
                 for name in local_aliases
             )
-            differs = _differences(data, ours) or (
+            differs = _differences(data, local) or (
                 "its aliases differ from the source's" if has_others else ""
             )
         lacks_aliases = bool(aliases.keys() - local_aliases.keys())
-        absent = not differs and (ours is None or is_unset or lacks_aliases)
-        write = partial(self._write_identity, kind, {**data, "name": theirs["name"]}, ours, aliases)
+        absent = not differs and (local is None or is_unset or lacks_aliases)
+        write = partial(self._write_identity, kind, {**data, "name": source["name"]}, local, aliases)
         result = self._importer.decide(differs, write, absent=absent)
-        local_id = self._ours[kind].get(theirs["name"].lower(), theirs)["id"]  # a dry run has made none
-        self._ids[theirs["id"]] = local_id
-        origin = Origin(f"identity/{kind}/id/{theirs['id']}", f"identity/{kind}/id/{local_id}")
-        was_here = ours and not ours.get("is_new") and origin.there not in self._copied
-        is_copy = False if grants or was_here else None  # --prune must spare what is not only a copy
-        return result._replace(left_behind=lost, origin=origin, is_copy=is_copy)
+        local_id = self._local_identities[kind].get(source["name"].lower(), source)[
+            "id"
+        ]  # a dry run has made none
+        self._ids[source["id"]] = local_id
+        origin = Origin(f"identity/{kind}/id/{source['id']}", f"identity/{kind}/id/{local_id}")
+        existed_before = local and not local.get("is_new") and origin.there not in self._copied
+        content = Content.PARTLY_LOCAL if grants or existed_before else Content.UNKNOWN
+        return result._replace(left_behind=lost, origin=origin, content=content)
 
-    def _is_linked(self, theirs: JSON, owner: JSON) -> bool:
+    def _is_linked(self, source: JSON, owner: JSON) -> bool:
         """Whether a local entity can stand for one that Vault has generated at a login, and gain no right.
 
         `owner` is the local entity that has this login already.
         """
-        if not is_generated(theirs["name"]) or any(map(theirs.get, ("policies", "metadata", "disabled"))):
+        if not is_generated(source["name"]) or any(map(source.get, ("policies", "metadata", "disabled"))):
             return False
         # Its groups would give rights too, unless `owner` is its earlier copy, or has been merged with that.
-        copy_id = self._copied.get(f"identity/entity/id/{theirs['id']}", "").rpartition("/")[2]
-        return not theirs.get("group_ids") or copy_id in _all_ids(owner)
+        copy_id = self._copied.get(f"identity/entity/id/{source['id']}", "").rpartition("/")[2]
+        return not source.get("group_ids") or copy_id in _all_ids(owner)
 
-    def _has_lost_its_user(self, theirs: JSON) -> bool:
+    def _has_lost_its_user(self, source: JSON) -> bool:
         """Whether all logins of an entity are users that the source has deleted. Vault keeps such aliases."""
-        return bool(theirs.get("aliases")) and all(
+        return bool(source.get("aliases")) and all(
             alias.get("mount_type") == "userpass"
-            and not self._source.read(f"{alias['mount_path']}users/{alias['name']}")
-            for alias in theirs["aliases"]
+            and not self._source_api.read(f"{alias['mount_path']}users/{alias['name']}")
+            for alias in source["aliases"]
         )
 
-    def _entity(self, theirs: JSON, owners: Mapping[Any, JSON]) -> ImportResult:
-        name = theirs["name"].lower()
-        ours = self._ours["entity"].get(name, {})
-        if ours.get("disabled") and not ours["aliases"] and self._has_lost_its_user(theirs):
-            self._differing_ids[theirs["id"]] = ours[
-                "id"
-            ]  # the deletion has disabled it here, and that must last
+    def _entity(self, source: JSON, owners: Mapping[Any, JSON]) -> ImportResult:
+        name = source["name"].lower()
+        local = self._local_identities["entity"].get(name, {})
+        if local.get("disabled") and not local["aliases"] and self._has_lost_its_user(source):
+            # The deletion has disabled the local entity, and that must last.
+            self._differing_ids[source["id"]] = local["id"]
             return ImportResult(UNCHANGED)
-        aliases, _ = self._aliases(theirs.get("aliases") or ())
+        aliases, _ = self._aliases(source.get("aliases") or ())
         for key in aliases:
             if key in owners and owners[key]["name"].lower() != name:
-                if len(theirs["aliases"]) == 1 and self._is_linked(theirs, owners[key]):
-                    self._ids[theirs["id"]] = owners[key]["id"]
+                if len(source["aliases"]) == 1 and self._is_linked(source, owners[key]):
+                    self._ids[source["id"]] = owners[key]["id"]
                     return ImportResult(UNCHANGED)
                 raise errors.InvalidArgument(
                     f"one of its aliases belongs to the local entity {owners[key]['name']}: "
                     "delete that entity"
                 )
         data = {
-            "policies": theirs.get("policies") or [],
-            "metadata": theirs.get("metadata") or {},
-            "disabled": bool(theirs.get("disabled")),
+            "policies": source.get("policies") or [],
+            "metadata": source.get("metadata") or {},
+            "disabled": bool(source.get("disabled")),
         }
-        user = "" if name in self._ours["entity"] else self._namesake(theirs)
+        user = "" if name in self._local_identities["entity"] else self._namesake(source)
         differs = f"{user} exists here, and would be the same person" if user else ""
-        would_enable = self._importer.overwrites and ours.get("disabled") and not data["disabled"]
+        would_enable = self._importer.overwrites and local.get("disabled") and not data["disabled"]
         if not would_enable:
-            return self._take_identity("entity", theirs, data, differs=differs)
+            return self._take_identity("entity", source, data, differs=differs)
         # Enabling it would revive the password and tokens of somebody who was locked out here.
-        result = self._take_identity("entity", theirs, {**data, "disabled": True})
-        note = f"it stays disabled here until you run `aspen identity enable {shlex.quote(ours['name'])}`"
-        return result._replace(left_behind="; ".join(filter(None, [result.left_behind, note])), is_copy=False)
+        result = self._take_identity("entity", source, {**data, "disabled": True})
+        note = f"it stays disabled here until you run `aspen identity enable {shlex.quote(local['name'])}`"
+        left_behind = "; ".join(filter(None, [result.left_behind, note]))
+        return result._replace(left_behind=left_behind, content=Content.PARTLY_LOCAL)
 
     def _namesake(self, entity: JSON) -> str:
         """Returns the path of a local user that has the name of an entity or of its alias; else ""."""
@@ -382,20 +391,20 @@ class AccessImport:
         ]
         return next(filter(self._find, paths), "")
 
-    def _group(self, theirs: JSON) -> ImportResult:
-        ours = self._ours["group"].get(theirs["name"].lower()) or {}
+    def _group(self, source: JSON) -> ImportResult:
+        local = self._local_identities["group"].get(source["name"].lower()) or {}
         data = {
-            "type": theirs["type"],
-            "policies": theirs.get("policies") or [],
-            "metadata": theirs.get("metadata") or {},
+            "type": source["type"],
+            "policies": source.get("policies") or [],
+            "metadata": source.get("metadata") or {},
         }
-        if theirs["type"] == "internal":  # an external group gets its members at their logins
+        if source["type"] == "internal":  # an external group gets its members at their logins
             for field in ("member_entity_ids", "member_group_ids"):
-                data[field] = self._local_members(theirs.get(field) or (), ours.get(field) or ())
-        has_content = any(ours.get(name) for name in (*_GROUP, "alias"))
-        is_bare = ours.get("type") == theirs["type"] and not has_content
-        is_unset = is_bare and bool(ours.get("is_new") or _differences(data, ours))
-        return self._take_identity("group", theirs, data, is_unset=is_unset)
+                data[field] = self._local_members(source.get(field) or (), local.get(field) or ())
+        has_content = any(local.get(name) for name in (*_GROUP, "alias"))
+        is_bare = local.get("type") == source["type"] and not has_content
+        is_unset = is_bare and bool(local.get("is_new") or _differences(data, local))
+        return self._take_identity("group", source, data, is_unset=is_unset)
 
     def _local_members(self, source_ids: Iterable[str], present_ids: Sequence[str]) -> list[str]:
         """Returns the local ids of a group's members.
@@ -412,9 +421,8 @@ class AccessImport:
 
     # --- roles ---
 
-    def _roles_of(self, method: _Method) -> None:
+    def _roles_of(self, method: _Method, hindrance: ImportResult | None) -> None:
         """Imports the config of an auth method, if it has one, and then its roles or users."""
-        hindrance = self._hindrance
         path = method.path
         if method.type in ("jwt", "oidc", "cert"):
             result = self._attempt("settings", f"{path}/config", partial(self._config, method))
@@ -424,7 +432,7 @@ class AccessImport:
 
     def _each(self, directory: str, take: Callable[[str], ImportResult]) -> None:
         try:
-            names = self._source.names(directory)
+            names = self._source_api.names(directory)
         except Refused as refused:
             self._attempt("roles", directory, partial(ImportResult, LEFT_OUT, f"cannot be listed: {refused}"))
             return
@@ -436,49 +444,49 @@ class AccessImport:
         path = f"{method.path}/config"
         lost = ""
         try:
-            config = self._source.read(path) or {}
-            theirs = {name: value for name, value in config.items() if not name.endswith("_cache_size")}
-            revoked = self._source.names(f"{method.path}/crls") if method.type == "cert" else ()
+            config = self._source_api.read(path) or {}
+            source = {name: value for name, value in config.items() if not name.endswith("_cache_size")}
+            revoked = self._source_api.names(f"{method.path}/crls") if method.type == "cert" else ()
         except Refused as refused:
             return ImportResult(LEFT_OUT, f"the source refused: {refused}")
         if missing := [name for name in revoked if self._find(f"{method.path}/crls/{name}") is None]:
             return ImportResult(
                 FAILED, f"Vault does not export its CRLs: write {method.path}/crls/{missing[0]}"
             )
-        ours = self._find(path)
-        if ours and not theirs and method.type != "cert":
+        local = self._find(path)
+        if local and not source and method.type != "cert":
             return ImportResult(FAILED, "it names an issuer here, and none in the source")
-        ours = ours or {}
-        client = theirs.pop("oidc_client_id", "")
-        if client and not ours.get("oidc_client_id"):
+        local = local or {}
+        client = source.pop("oidc_client_id", "")
+        if client and not local.get("oidc_client_id"):
             lost = f"the client secret: write all fields again, with it and oidc_client_id={client}"
-        data = _supported(routes.find(method.type, "config", _UPDATE), theirs)
-        differs = _differences(data, ours)
-        is_unset = not any(ours.get(name) for name in data) and any(data.values())
-        write = partial(self._destination, "update", path, data)
+        data = _supported(routes.find(method.type, "config", _UPDATE), source)
+        differs = _differences(data, local)
+        is_unset = not any(local.get(name) for name in data) and any(data.values())
+        write = partial(self._local_api, "update", path, data)
         return self._importer.decide(differs, write, absent=is_unset)._replace(left_behind=lost)
 
     def _find(self, path: str) -> JSON | None:
-        return self._destination.find(path) or None
+        return self._local_api.find(path) or None
 
     def _role(self, method: _Method, hindrance: ImportResult | None, name: str) -> ImportResult:
         below = f"{ROLE_LISTS[method.type]}/{name}"
         path = f"{method.path}/{below}"
-        theirs = _without_older_names(self._source.object(path))
-        ours = self._find(path)
+        source = _without_older_names(self._source_api.object(path))
+        local = self._find(path)
         initial = {}  # fields that only a new role gets
         lost = ""
         if method.type == "approle":
-            theirs["role_id"] = self._source.object(f"{path}/role-id")["role_id"]
-            ours = ours and {**ours, **self._destination.read(f"{path}/role-id")}
-            if theirs.get("bind_secret_id"):
+            source["role_id"] = self._source_api.object(f"{path}/role-id")["role_id"]
+            local = local and {**local, **self._local_api.read(f"{path}/role-id")}
+            if source.get("bind_secret_id"):
                 lost = f"its secret IDs: write {path}/secret-id, or custom-secret-id"
-        elif method.type == "userpass" and ours is None:
+        elif method.type == "userpass" and local is None:
             initial = {"password": base64.b64encode(os.urandom(33)).decode()}  # which nobody knows
             lost = f"its password: write {path}/password"
-        self._check_policies(theirs)
-        data = _supported(routes.find(method.type, below, _UPDATE), theirs)
-        return self._write_role(path, data, ours, hindrance, initial, lost)._replace(
+        self._check_policies(source)
+        data = _supported(routes.find(method.type, below, _UPDATE), source)
+        return self._write_role(path, data, local, hindrance, initial, lost)._replace(
             origin=Origin(path, path)
         )
 
@@ -486,20 +494,20 @@ class AccessImport:
         self,
         path: str,
         data: JSON,
-        ours: JSON | None,
+        local: JSON | None,
         hindrance: ImportResult | None,
         initial: JSON,
         lost: str = "",
     ) -> ImportResult:
         """Writes a role or a user, unless there is a hindrance. `lost` names what a new one lacks."""
-        differs = _differences(data, ours) if ours is not None else ""
-        if hindrance is not None and (ours is None or differs):
+        differs = _differences(data, local) if local is not None else ""
+        if hindrance is not None and (local is None or differs):
             return hindrance
         # A null would keep the local value, so the empty value of its type is sent, such as [] or "".
-        local = ours or {}
-        emptied = {name: type(local[name])() for name in data if data[name] is None and local.get(name)}
-        write = partial(self._destination, "update", path, {**data, **emptied, **initial})
-        result = self._importer.decide(differs, write, absent=ours is None)
+        present = local or {}
+        emptied = {name: type(present[name])() for name in data if data[name] is None and present.get(name)}
+        write = partial(self._local_api, "update", path, {**data, **emptied, **initial})
+        result = self._importer.decide(differs, write, absent=local is None)
         return result._replace(left_behind=lost if result.outcome == IMPORTED else "")
 
     # --- SSH ---
@@ -510,30 +518,30 @@ class AccessImport:
 
         def authority() -> ImportResult:
             nonlocal hindrance
-            ours = _authority(self._destination.read, mount.here)
-            if ours and not self._importer.overwrites:
+            local = _authority(self._local_api.read, mount.here)
+            if local and not self._importer.overwrites:
                 # This is set first, so that it also holds if the source cannot be read.
                 hindrance = ImportResult(DIFFERS, f"{mount.here}/ has a different CA here")
-            if ours == _authority(self._source.object, mount.there):
+            if local == _authority(self._source_api.object, mount.there):
                 hindrance = None
                 return ImportResult(UNCHANGED)
             advice = (
                 f"write {mount.here}/config/ca, either with your copy of the key or to "
                 "create a new CA that hosts must trust"
             )
-            return ImportResult(LEFT_OUT, "the authority's private key" + ("" if ours else f": {advice}"))
+            return ImportResult(LEFT_OUT, "the authority's private key" + ("" if local else f": {advice}"))
 
         def role(name: str) -> ImportResult:
-            theirs = dict(self._source.object(f"{mount.there}/roles/{name}"))
-            if theirs.get("key_type") != "ca":
+            source = dict(self._source_api.object(f"{mount.there}/roles/{name}"))
+            if source.get("key_type") != "ca":
                 return ImportResult(LEFT_OUT, "it is for one-time passwords: write a role with key_type=ca")
-            theirs["algorithm_signer"] = theirs.get("algorithm_signer") or "default"
+            source["algorithm_signer"] = source.get("algorithm_signer") or "default"
             for field in ("allowed_users", "allowed_domains", "default_user"):
-                theirs[field] = self.translate(theirs.get(field) or "")
-            extensions = theirs.get("default_extensions") or {}
-            theirs["default_extensions"] = {key: self.translate(value) for key, value in extensions.items()}
+                source[field] = self.translate(source.get(field) or "")
+            extensions = source.get("default_extensions") or {}
+            source["default_extensions"] = {key: self.translate(value) for key, value in extensions.items()}
             path = f"{mount.here}/roles/{name}"
-            data = _supported(ssh.ROUTES.find(f"roles/{name}", _UPDATE), theirs)
+            data = _supported(ssh.ROUTES.find(f"roles/{name}", _UPDATE), source)
             origin = Origin(f"{mount.there}/roles/{name}", path, mount.there, "ssh")
             return self._write_role(path, data, self._find(path), hindrance, {})._replace(origin=origin)
 
@@ -585,7 +593,7 @@ def _without_older_names(role: JSON) -> dict[str, Any]:
     return current
 
 
-def _supported(route: RouteMatch | None, theirs: JSON) -> JSON:
+def _supported(route: RouteMatch | None, source: JSON) -> JSON:
     """Returns the fields that a local route takes.
 
     Raises InvalidArgument if the source has set another field, since that one may be a restriction.
@@ -593,16 +601,16 @@ def _supported(route: RouteMatch | None, theirs: JSON) -> JSON:
     if route is None:
         raise errors.InvalidArgument("this name is not valid in aspenfs")
     fields = route.route.fields(_UPDATE)
-    if unknown := sorted(name for name, value in theirs.items() if value and name not in fields):
+    if unknown := sorted(name for name, value in source.items() if value and name not in fields):
         raise errors.InvalidArgument(
             f"aspenfs does not support the field {unknown[0]}; write the other fields by hand"
         )
-    return fields.check(theirs)[0]
+    return fields.check(source)[0]
 
 
-def _differences(theirs: JSON, ours: JSON) -> str:
-    """Returns a sentence that names the fields of `theirs` with another value in `ours`; else ""."""
-    names = [name for name, value in theirs.items() if _comparable(value) != _comparable(ours.get(name))]
+def _differences(source: JSON, local: JSON) -> str:
+    """Returns a sentence that names the fields of `source` with another value in `local`; else ""."""
+    names = [name for name, value in source.items() if _comparable(value) != _comparable(local.get(name))]
     return f"these fields differ from the source's: {', '.join(names)}" if names else ""
 
 

@@ -535,6 +535,7 @@ def _renames(context: click.Context, option: click.Parameter, words: Sequence[st
 @click.pass_obj
 def import_(
     settings: GlobalOptions,
+    *,
     address: str,
     mounts: Sequence[str],
     token_file: str | None,

@@ -18,6 +18,7 @@ from aspenfs.features.secrets.cli.vault_import.importer import (
     OVERWRITTEN,
     REMOVED,
     UNCHANGED,
+    Content,
     Importer,
     ImportResult,
     LocalSecrets,
@@ -73,8 +74,8 @@ class Copies:
         if origin is None or self._importer.dry_run or outcome not in (IMPORTED, OVERWRITTEN, UNCHANGED):
             return
         former = self._copies.get(origin.here)
-        is_copy = result.is_copy
-        if is_copy is None:
+        is_copy = result.content is Content.MERE_COPY
+        if result.content is Content.UNKNOWN:
             is_copy = bool(former.digest) if former else outcome == IMPORTED
         digest = self._state(origin.here) if is_copy else ""
         copy = Copy(kind, path, digest, origin)

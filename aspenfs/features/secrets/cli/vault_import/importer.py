@@ -8,20 +8,21 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from enum import Enum, auto
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.access.cli.requests import request_by_socket
-from aspenfs.access.core import fields
-from aspenfs.access.core.request import JSON
 from aspenfs.client.connection import ControlClient
+from aspenfs.features.access.cli.requests import request_by_socket
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.request import JSON
 from aspenfs.features.secrets.cli.vault_import.source import Refused, SourceVault
 from aspenfs.features.secrets.core.kv.rows import check_path
 from aspenfs.features.secrets.core.transit.backup import write_backup
 from aspenfs.features.secrets.core.transit.keys import KeyVersion, TransitKey
 from aspenfs.features.secrets.core.transit.vault_export import export_kind, read_export
-from aspenfs.host import exact_json
+from aspenfs.formats import exact_json
 
 PART_BYTES_MAX: Final = 512 * 1024  # of values in one request here; a larger one comes alone
 PART_VERSIONS_MAX: Final = 50
@@ -79,18 +80,22 @@ class Origin(NamedTuple):
     items: str = ""
 
 
-class ImportResult(NamedTuple):
-    """The outcome of importing one item.
+class Content(Enum):
+    """Where the content of a local item is from. --prune removes only a mere copy."""
 
-    `left_behind` describes any part of it that could not be imported. `is_copy` is whether the local item has
-    nothing but what came from the source, or None if the item does not show that.
-    """
+    MERE_COPY = auto()  # all of it came from the source
+    PARTLY_LOCAL = auto()
+    UNKNOWN = auto()  # the item does not show it, so the record of earlier imports decides
+
+
+class ImportResult(NamedTuple):
+    """The outcome of importing one item. `left_behind` describes any part that could not be imported."""
 
     outcome: str
     reason: str = ""
     left_behind: str = ""
     origin: Origin | None = None
-    is_copy: bool | None = None
+    content: Content = Content.UNKNOWN
 
 
 class MountPaths(NamedTuple):
@@ -383,7 +388,8 @@ class Importer:
         origins = dict(answer.get("origins") or {number: number for number in source_numbers})
         left_behind = "; ".join(filter(None, [left_behind, _note_on_displaced(source_numbers, origins)]))
         # It is a mere copy if no version has the origin 0.
-        result = ImportResult(UNCHANGED, left_behind=left_behind, is_copy=all(origins.values()))
+        content = Content.MERE_COPY if all(origins.values()) else Content.PARTLY_LOCAL
+        result = ImportResult(UNCHANGED, left_behind=left_behind, content=content)
         if differs:
             return result._replace(outcome=OVERWRITTEN, reason=differs + _note_on_local_value(origins))
         if self._compares_values and not missing:

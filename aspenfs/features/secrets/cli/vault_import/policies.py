@@ -21,11 +21,11 @@ from itertools import product
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.access.core.policies import hcl, rules
-from aspenfs.access.core.policies.policy import Acl, AclPolicy
-from aspenfs.access.core.policies.policy_store import NAME_BYTES_MAX
-from aspenfs.access.core.policies.rules import CAPABILITIES, DENY, AclRule
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.access.core.policies import hcl, rules
+from aspenfs.features.access.core.policies.policy import Acl, AclPolicy
+from aspenfs.features.access.core.policies.policy_store import NAME_BYTES_MAX
+from aspenfs.features.access.core.policies.rules import CAPABILITIES, DENY, AclRule
+from aspenfs.features.access.core.request import SecretsOperation
 from aspenfs.features.secrets.cli.vault_import.importer import (
     DIFFERS,
     FAILED,

@@ -12,7 +12,7 @@ import click
 from aspenfs import errors
 from aspenfs.console.login_options import read_server_token
 from aspenfs.console.output import Failure
-from aspenfs.host import exact_json
+from aspenfs.formats import exact_json
 from aspenfs.outgoing.command_client import HttpClient, RequestLimits
 from aspenfs.outgoing.server_errors import error_text, quoted
 from aspenfs.outgoing.source_address import parse_source

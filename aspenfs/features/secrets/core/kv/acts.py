@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, Self
 
-from aspenfs.state_machine.attribution import Writer
+from aspenfs.state_machine.history.attribution import Writer
 
 ERASURES: Final = "n/"
 ERASURE_KEPT_NS: Final = 30 * 86_400 * 10**9  # as long as the last value of a deleted key

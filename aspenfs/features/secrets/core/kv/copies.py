@@ -5,7 +5,7 @@ swap file, and any other copy is for root alone once it is deleted (`VersionStor
 may be somebody's own secret, so it stays, and the commands that erase its original name it.
 """
 
-from aspenfs.access.core.policies import copy_names
+from aspenfs.features.access.core.policies import copy_names
 from aspenfs.stored.rollback import is_scratch
 
 

@@ -12,11 +12,11 @@ from itertools import islice
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core.request import CallerIdentity
-from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.access.core.request import CallerIdentity
+from aspenfs.features.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.kv.rows import METADATA
 from aspenfs.state_machine import slots
-from aspenfs.state_machine.folder_times import FolderTime
+from aspenfs.state_machine.key_files.folder_times import FolderTime
 from aspenfs.state_machine.types import Operation
 
 _MADE: Final = "o/"

@@ -11,9 +11,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.engine_types import FolderEngine
-from aspenfs.access.core.request import (
+from aspenfs.errors import Reason
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.engine_types import FolderEngine
+from aspenfs.features.access.core.request import (
     DONE,
     JSON,
     CallerIdentity,
@@ -21,9 +22,8 @@ from aspenfs.access.core.request import (
     SecretsRequest,
     SecretsResponse,
 )
-from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable
-from aspenfs.access.core.storage import EngineStorage
-from aspenfs.errors import Reason
+from aspenfs.features.access.core.schema import NONE, ApiRoute, Fields, RouteTable
+from aspenfs.features.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.kv.acts import as_in_vault
 from aspenfs.features.secrets.core.kv.copies import is_scratch_name
 from aspenfs.features.secrets.core.kv.folders import KvFolders
@@ -37,7 +37,7 @@ from aspenfs.features.secrets.core.kv.rows import (
 )
 from aspenfs.features.secrets.core.kv.vault_metadata import read_versions
 from aspenfs.features.secrets.core.kv.versions import SecretVersion, VersionStore
-from aspenfs.host import exact_json
+from aspenfs.formats import exact_json
 from aspenfs.seams import Clock
 
 CUSTOM_MAX: Final = 64  # fields of a secret's custom metadata

@@ -13,7 +13,7 @@ import shlex
 from collections.abc import Mapping
 from typing import Final
 
-from aspenfs.host import exact_json
+from aspenfs.formats import exact_json
 
 VARIABLE_BYTES_MAX: Final = 128 * 1024 - 1  # of KEY=value in execve(2): MAX_ARG_STRLEN
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from aspenfs import errors
-from aspenfs.host import exact_json
+from aspenfs.formats import exact_json
 
 SecretFields = Mapping[str, Any]
 

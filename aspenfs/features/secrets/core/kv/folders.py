@@ -7,8 +7,8 @@ list a folder still sees their *way* through it: the names that their own rules 
 from contextlib import suppress
 
 from aspenfs import errors
-from aspenfs.access.core.decision import Subject, decide
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.access.core.decision import Subject, decide
+from aspenfs.features.access.core.request import SecretsOperation
 from aspenfs.features.secrets.core.kv.rows import METADATA
 from aspenfs.features.secrets.core.kv.versions import VersionStore
 

@@ -1,7 +1,7 @@
 """Tells whether the content of a secret's file is a JSON object, a slip in one, or some other text.
 
 Only a valid object has fields. A comment above it or a lost brace is a slip, while a password such as {SHA}…
-or a YAML file is other text. `tree/lost_fields.py` decides what happens to a slip.
+or a YAML file is other text. `engines/lost_fields.py` decides what happens to a slip.
 """
 
 import codecs
@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final
 
-from aspenfs.unfinished_text import is_settled_json
+from aspenfs.formats.unfinished_text import is_settled_json
 
 _OBJECT_START: Final = re.compile(r'\s*\{\s*"')
 _QUOTES: Final = "\"'\u2018\u2019“”"  # a word processor makes curly ones

@@ -7,7 +7,7 @@ the history. `touches` returns what a commit must add for the times of folders.
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.kv.directories import StoredDirectories
 from aspenfs.features.secrets.core.kv.rows import METADATA, SecretMetadata
 from aspenfs.lru import Lru

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core.engine_types import Options
-from aspenfs.access.core.mounts import EngineMount
-from aspenfs.access.core.request import SecretsEngine
-from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.access.core.engine_types import Options
+from aspenfs.features.access.core.mounts import EngineMount
+from aspenfs.features.access.core.request import SecretsEngine
+from aspenfs.features.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
 from aspenfs.seams import Clock

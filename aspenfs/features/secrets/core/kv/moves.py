@@ -18,7 +18,7 @@ import json
 from collections.abc import Callable
 from typing import Any, Final
 
-from aspenfs.access.core.storage import EngineStorage, GuardedChanges
+from aspenfs.features.access.core.storage import EngineStorage, GuardedChanges
 from aspenfs.features.secrets.core.kv.copies import copy_prefixes, is_copy_name, is_copy_of
 from aspenfs.features.secrets.core.kv.rows import METADATA, SecretMetadata
 

@@ -1,8 +1,8 @@
 """What a save through the mount does with the version before it.
 
 An editor may rename a secret to its backup, which deletes the newest version, and then write the name anew.
-That version is *set aside*, and the save undeletes it, even if it is refused (`tree/lost_fields.py`). A save
-of the same content keeps the version, and adds none.
+That version is *set aside*, and the save undeletes it, even if it is refused (`engines/lost_fields.py`). A
+save of the same content keeps the version, and adds none.
 
 A version is set aside only while a live backup has its value, so no save brings a removed password back.
 Older releases ignore the row of a version that is set aside, so it names the deletion that it is about.
@@ -12,7 +12,7 @@ import json
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.kv.live_secrets import is_live
 from aspenfs.features.secrets.core.kv.moves import Moves
 from aspenfs.features.secrets.core.kv.rows import (

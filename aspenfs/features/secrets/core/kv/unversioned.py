@@ -9,9 +9,9 @@ from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.engine_types import FolderEngine
-from aspenfs.access.core.request import (
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.engine_types import FolderEngine
+from aspenfs.features.access.core.request import (
     DONE,
     JSON,
     SecretLease,
@@ -19,8 +19,8 @@ from aspenfs.access.core.request import (
     SecretsRequest,
     SecretsResponse,
 )
-from aspenfs.access.core.schema import ANY, NONE, ApiRoute, Fields, RouteTable
-from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.access.core.schema import ANY, NONE, ApiRoute, Fields, RouteTable
+from aspenfs.features.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.kv.folders import KvFolders
 from aspenfs.features.secrets.core.kv.rows import KvSettings, StoredFields, UnlinkFields
 from aspenfs.features.secrets.core.kv.versions import VersionStore

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.access.core import fields
+from aspenfs.features.access.core import fields
 from aspenfs.features.secrets.core.kv.rows import SecretMetadata, VersionMetadata
 
 NUMBER_MAX: Final = 1 << 53  # a JSON number that every client reads exactly

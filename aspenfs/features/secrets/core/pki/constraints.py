@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from cryptography import x509
 
 from aspenfs import errors
-from aspenfs.access.core import fields
+from aspenfs.features.access.core import fields
 from aspenfs.features.secrets.core.pki import names, sans
 
 _NAME = Callable[[str], x509.GeneralName]

@@ -16,13 +16,14 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from aspenfs import errors
-from aspenfs.cluster_time import FUTURE_S, Verdict, compared
-from aspenfs.features.secrets.core.pki import config, der, keys, lifetime
+from aspenfs.features.secrets.core.pki import der, keys, lifetime
 from aspenfs.features.secrets.core.pki.authority import PkiAuthority, key_identifier, signer_id
 from aspenfs.features.secrets.core.pki.certificates import extension
+from aspenfs.features.secrets.core.pki.handlers import config
+from aspenfs.features.secrets.core.pki.handlers.revocation import CrlEdition, CrlHead, generation_path
 from aspenfs.features.secrets.core.pki.mount import BuiltCrl, EncodedCrlEntries, PkiMount, retry_on_conflict
-from aspenfs.features.secrets.core.pki.revocation import CrlEdition, CrlHead, generation_path
 from aspenfs.features.secrets.core.pki.state import CrlConfig, Issuer
+from aspenfs.state_machine.clocks.cluster_time import FUTURE_S, Verdict, compared
 
 _UTC_TIME_UNTIL: Final = 2050  # RFC 5280 §5.1.2.4
 _PAGE: Final = 5_000  # entries that are encoded in one go: some 20 ms

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from aspenfs import errors
-from aspenfs.access.core.request import CallerIdentity
+from aspenfs.features.access.core.request import CallerIdentity
 from aspenfs.features.secrets.core.pki import constraints, names, role_checks, sans
 from aspenfs.features.secrets.core.pki.mount import PkiMount
 

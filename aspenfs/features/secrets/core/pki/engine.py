@@ -10,14 +10,14 @@ from typing import Any, Final
 from cryptography import x509
 
 from aspenfs import errors
-from aspenfs.access.core.engine_types import SpecialPaths
-from aspenfs.access.core.executor import Executor, run_inline
-from aspenfs.access.core.mounts import Tuning
-from aspenfs.access.core.request import SecretsOperation, SecretsRequest, SecretsResponse
-from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable, no_route
-from aspenfs.access.core.storage import EngineStorage
-from aspenfs.cluster_time import compared
-from aspenfs.features.secrets.core.pki import (
+from aspenfs.features.access.core.engine_types import SpecialPaths
+from aspenfs.features.access.core.executor import Executor, run_inline
+from aspenfs.features.access.core.mounts import Tuning
+from aspenfs.features.access.core.request import SecretsOperation, SecretsRequest, SecretsResponse
+from aspenfs.features.access.core.schema import NONE, ApiRoute, Fields, RouteTable, no_route
+from aspenfs.features.access.core.storage import EngineStorage
+from aspenfs.features.secrets.core.pki import owned, schemas
+from aspenfs.features.secrets.core.pki.handlers import (
     config,
     fetch,
     generate,
@@ -27,15 +27,14 @@ from aspenfs.features.secrets.core.pki import (
     issuers,
     key_requests,
     ocsp,
-    owned,
     revocation,
     role_requests,
-    schemas,
     tidy,
 )
 from aspenfs.features.secrets.core.pki.mount import PkiMount, authority_marks, requested_by, requester
 from aspenfs.features.secrets.core.pki.schemas import DEFAULT_ISSUER, ROLES_ISSUER
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.clocks.cluster_time import compared
 
 # Gets the mount, the request, and the parameters of the path in their order.
 PkiHandler = Callable[..., Awaitable[SecretsResponse]]

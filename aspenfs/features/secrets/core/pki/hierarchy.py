@@ -15,11 +15,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from aspenfs import errors
-from aspenfs.access.core.router import AccessCore
 from aspenfs.crypto import pem
-from aspenfs.features.secrets.core.pki import crl, keys, revocation
+from aspenfs.features.access.core.router import AccessCore
+from aspenfs.features.secrets.core.pki import crl, keys
 from aspenfs.features.secrets.core.pki.authority import PkiAuthority, expiry_s, key_identifier, signer_id
 from aspenfs.features.secrets.core.pki.engine import PkiEngine
+from aspenfs.features.secrets.core.pki.handlers import revocation
 from aspenfs.features.secrets.core.pki.mount import PkiMount, serial_path
 from aspenfs.features.secrets.core.pki.state import Issuer
 

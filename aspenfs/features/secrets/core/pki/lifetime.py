@@ -5,9 +5,9 @@ from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.mounts import LEASE_TTL_S, Tuning
-from aspenfs.rfc3339 import format_time, parse_time_ns
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.mounts import LEASE_TTL_S, Tuning
+from aspenfs.formats.rfc3339 import format_time, parse_time_ns
 
 _LAST_S: Final = 253_402_300_799  # RFC 5280 §4.1.2.5: 9999-12-31T23:59:59Z
 

@@ -26,9 +26,9 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from aspenfs import errors
-from aspenfs.access.core.executor import Executor, KeyGeneration
-from aspenfs.access.core.mounts import Tuning
-from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.access.core.executor import Executor, KeyGeneration
+from aspenfs.features.access.core.mounts import Tuning
+from aspenfs.features.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.pki import keys, roles, state
 from aspenfs.features.secrets.core.pki.authority import PkiAuthority, expiry_s
 from aspenfs.features.secrets.core.pki.keys import KeyKind, PrivateKey

@@ -11,9 +11,9 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.schema import unused
 from aspenfs.crypto import pem
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.schema import unused
 from aspenfs.features.secrets.core.pki.keys import PrivateKey, kind_of
 
 _FORMATS: Final = ("pem", "der", "pem_bundle")

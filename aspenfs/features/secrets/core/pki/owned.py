@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 from cryptography import x509
 
 from aspenfs import errors
-from aspenfs.access.core.request import DONE, SecretsRequest, SecretsResponse
-from aspenfs.features.secrets.core.pki import revocation
+from aspenfs.features.access.core.request import DONE, SecretsRequest, SecretsResponse
+from aspenfs.features.secrets.core.pki.handlers import revocation
 from aspenfs.features.secrets.core.pki.mount import PkiMount, retry_on_conflict
 from aspenfs.features.secrets.core.pki.state import from_known_fields
 from aspenfs.state_machine import slots

@@ -13,12 +13,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from aspenfs import errors
-from aspenfs.access.core.decision import Subject, decide
-from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation
-from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
-from aspenfs.features.secrets.core.pki import issue, tidy
+from aspenfs.features.access.core.decision import Subject, decide
+from aspenfs.features.access.core.request import JSON, CallerIdentity, SecretsOperation
+from aspenfs.features.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.features.secrets.core.pki.authority import expiry_s
 from aspenfs.features.secrets.core.pki.directory_names import plain_request
+from aspenfs.features.secrets.core.pki.handlers import issue, tidy
 from aspenfs.features.secrets.core.pki.hierarchy import Hierarchy
 from aspenfs.features.secrets.core.pki.mount import PkiMount, certificate_rows, serial_path
 from aspenfs.features.secrets.core.pki.owned import ExportOwner, OwnedCertificate, OwnedName, load

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core.policies import rules
-from aspenfs.access.core.request import CallerIdentity
+from aspenfs.features.access.core.policies import rules
+from aspenfs.features.access.core.request import CallerIdentity
 from aspenfs.features.secrets.core.pki import names
 from aspenfs.features.secrets.core.pki.keys import KeyKind
 from aspenfs.features.secrets.core.pki.names import for_message, glob

@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgpack
 
 from aspenfs import errors
-from aspenfs.access.core import fields
+from aspenfs.features.access.core import fields
 from aspenfs.features.secrets.core.pki import keys, lifetime, names, sans, usages
 from aspenfs.features.secrets.core.pki.state import from_known_fields
 

@@ -1,12 +1,13 @@
-"""The fields of each PKI request (`access/core/schema.py`). `engine.py` gives each path its own."""
+"""The fields of each PKI request (`features/access/core/schema.py`). `engine.py` gives each path its own."""
 
 import dataclasses
 from typing import Any, Final
 
-from aspenfs.access.core.schema import Fields
-from aspenfs.features.secrets.core.pki import certificates, constraints, tidy
-from aspenfs.features.secrets.core.pki.config import FIXED_CRL, URL_FIELDS
-from aspenfs.features.secrets.core.pki.issue import VERBATIM_FIELDS
+from aspenfs.features.access.core.schema import Fields
+from aspenfs.features.secrets.core.pki import certificates, constraints
+from aspenfs.features.secrets.core.pki.handlers import tidy
+from aspenfs.features.secrets.core.pki.handlers.config import FIXED_CRL, URL_FIELDS
+from aspenfs.features.secrets.core.pki.handlers.issue import VERBATIM_FIELDS
 from aspenfs.features.secrets.core.pki.roles import FIXED, PkiRole
 from aspenfs.features.secrets.core.pki.sans import NAME_FIELDS
 from aspenfs.features.secrets.core.pki.state import CrlConfig

@@ -12,7 +12,7 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, ObjectIdentifier
 
 from aspenfs import errors
-from aspenfs.access.core import fields
+from aspenfs.features.access.core import fields
 
 _KEY_USAGES: Final = {
     "digitalsignature": "digital_signature",

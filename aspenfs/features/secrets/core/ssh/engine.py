@@ -13,18 +13,18 @@ from functools import partial
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.engine_types import SpecialPaths
-from aspenfs.access.core.executor import Executor, KeyGeneration
-from aspenfs.access.core.mounts import Tuning
-from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
-from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable, no_route, unused
-from aspenfs.access.core.storage import EngineStorage
-from aspenfs.cluster_time import compared
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.engine_types import SpecialPaths
+from aspenfs.features.access.core.executor import Executor, KeyGeneration
+from aspenfs.features.access.core.mounts import Tuning
+from aspenfs.features.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
+from aspenfs.features.access.core.schema import NONE, ApiRoute, Fields, RouteTable, no_route, unused
+from aspenfs.features.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.pki.keys import PrivateKey, kind_of, load_trusted, new_key, to_pkcs8
 from aspenfs.features.secrets.core.ssh import keys, roles
 from aspenfs.features.secrets.core.ssh.roles import CertificateRequest, SshRole
 from aspenfs.seams import Clock, Entropy
+from aspenfs.state_machine.clocks.cluster_time import compared
 
 AUTHORITY: Final = "ca"
 ROLES: Final = "role/"

@@ -10,11 +10,11 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.mounts import Tuning, capped_warning
-from aspenfs.access.core.policies import rules
-from aspenfs.access.core.request import JSON, CallerIdentity
-from aspenfs.access.core.schema import listed
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.mounts import Tuning, capped_warning
+from aspenfs.features.access.core.policies import rules
+from aspenfs.features.access.core.request import JSON, CallerIdentity
+from aspenfs.features.access.core.schema import listed
 from aspenfs.features.secrets.core.pki.keys import KeyKind, kind_of
 from aspenfs.features.secrets.core.ssh import keys
 

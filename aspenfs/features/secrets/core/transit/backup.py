@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import load_der_private_key
 
 from aspenfs import errors
-from aspenfs.access.core import fields
+from aspenfs.features.access.core import fields
 from aspenfs.features.secrets.core.transit.asymmetric import ed25519_secret, to_der
 from aspenfs.features.secrets.core.transit.key_management import check_derivation
 from aspenfs.features.secrets.core.transit.keys import VERSION_MAX, BackupInfo, KeyVersion, TransitKey

@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.executor import Executor
-from aspenfs.access.core.request import JSON, SecretsResponse
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.executor import Executor
+from aspenfs.features.access.core.request import JSON, SecretsResponse
 from aspenfs.features.secrets.core.transit.keys import KeyVersion
 from aspenfs.features.secrets.core.transit.keystore import KeyStore, StoredKey
 

@@ -6,11 +6,11 @@ from dataclasses import replace
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.executor import Executor, run_inline
-from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
-from aspenfs.access.core.schema import unused
-from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.executor import Executor, run_inline
+from aspenfs.features.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
+from aspenfs.features.access.core.schema import unused
+from aspenfs.features.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.transit.backup import read_backup, write_backup
 from aspenfs.features.secrets.core.transit.batch import BatchItems
 from aspenfs.features.secrets.core.transit.encryption import ABSENT, EncryptionHandlers

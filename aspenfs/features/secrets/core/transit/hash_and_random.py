@@ -5,9 +5,9 @@ import hashlib
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.request import JSON, SecretsResponse
-from aspenfs.access.core.schema import unused
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.request import JSON, SecretsResponse
+from aspenfs.features.access.core.schema import unused
 from aspenfs.features.secrets.core.transit.material import HASHES
 from aspenfs.features.secrets.core.transit.signatures import read_hash, unused_hashes
 from aspenfs.seams import Entropy

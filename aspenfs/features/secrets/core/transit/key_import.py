@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap
 from cryptography.hazmat.primitives.serialization import load_der_private_key
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.executor import Executor, KeyGeneration
-from aspenfs.access.core.request import JSON
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.executor import Executor, KeyGeneration
+from aspenfs.features.access.core.request import JSON
 from aspenfs.features.secrets.core.transit.asymmetric import RsaMaterial, ed25519_secret, to_der
 from aspenfs.features.secrets.core.transit.key_management import read_new
 from aspenfs.features.secrets.core.transit.keystore import KeyStore

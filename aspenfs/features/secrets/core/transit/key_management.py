@@ -5,9 +5,9 @@ from dataclasses import replace
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.executor import Executor
-from aspenfs.access.core.request import JSON, SecretsResponse
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.executor import Executor
+from aspenfs.features.access.core.request import JSON, SecretsResponse
 from aspenfs.features.secrets.core.transit.keys import BackupInfo, KeyVersion, TransitKey
 from aspenfs.features.secrets.core.transit.keystore import KeyStore, StoredKey
 from aspenfs.features.secrets.core.transit.keytypes import (

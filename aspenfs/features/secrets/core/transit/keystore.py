@@ -10,8 +10,8 @@ from itertools import islice, takewhile
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core.executor import Executor, KeyGeneration
-from aspenfs.access.core.storage import EngineStorage
+from aspenfs.features.access.core.executor import Executor, KeyGeneration
+from aspenfs.features.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.transit.keys import (
     ID_BYTES,
     KEYS,

@@ -1,4 +1,4 @@
-"""The paths of transit with their verbs and fields (`access/core/schema.py`), and warnings about
+"""The paths of transit with their verbs and fields (`features/access/core/schema.py`), and warnings about
 fields that a key ignores.
 
 `engine.py` dispatches the paths to their handlers.
@@ -7,8 +7,8 @@ fields that a key ignores.
 from collections.abc import Sequence
 from typing import Final
 
-from aspenfs.access.core.request import JSON
-from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable, unused
+from aspenfs.features.access.core.request import JSON
+from aspenfs.features.access.core.schema import NONE, ApiRoute, Fields, RouteTable, unused
 from aspenfs.features.secrets.core.transit.batch import BatchItems
 from aspenfs.features.secrets.core.transit.keys import TransitKey
 from aspenfs.features.secrets.core.transit.keytypes import DEFAULT_TYPE

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core import fields
-from aspenfs.access.core.executor import Executor
-from aspenfs.access.core.request import JSON, SecretsResponse
-from aspenfs.access.core.schema import unused
+from aspenfs.features.access.core import fields
+from aspenfs.features.access.core.executor import Executor
+from aspenfs.features.access.core.request import JSON, SecretsResponse
+from aspenfs.features.access.core.schema import unused
 from aspenfs.features.secrets.core.transit.batch import (
     TOO_OLD,
     BatchItems,

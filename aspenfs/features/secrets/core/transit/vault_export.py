@@ -11,7 +11,7 @@ from typing import Any
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from aspenfs import errors
-from aspenfs.access.core import fields
+from aspenfs.features.access.core import fields
 from aspenfs.features.secrets.core.transit.asymmetric import MLDSA, to_der
 from aspenfs.features.secrets.core.transit.keys import KeyVersion, TransitKey, check_name
 from aspenfs.features.secrets.core.transit.keytypes import find_type

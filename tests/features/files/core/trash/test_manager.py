@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.events.core.selection import EventSelection
-from aspenfs.events.core.stream import EventStream
+from aspenfs.features.events.core.selection import EventSelection
+from aspenfs.features.events.core.stream import EventStream
 from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.service import events as files_events
 from aspenfs.limits import TRASH_PAUSE_S

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.features.client_mounts.service.permissions import ExportUser
+from aspenfs.features.client_mounts.service.member.permissions import ExportUser
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core.trash import manager, steps
 from aspenfs.features.files.core.trash import rows as trash_rows

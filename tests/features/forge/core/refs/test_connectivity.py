@@ -8,7 +8,7 @@ from aspenfs.features.forge.core.ports import ROOT_USER, RefChange
 from aspenfs.features.forge.core.refs import connectivity
 from aspenfs.features.forge.core.refs.connectivity import check_complete
 from aspenfs.features.forge.core.refs.update import change_refs
-from aspenfs.features.forge.service.connectivity import GitProver, describe_broken_refs
+from aspenfs.features.forge.service.git.connectivity import GitProver, describe_broken_refs
 from tests.support.forge.hosted import Hosted
 from tests.support.forge.packs import commit_of, hex_of, pack_of
 from tests.support.trio_loop import in_trio

@@ -254,7 +254,9 @@ async def test_a_repository_in_use_follows_a_state_transfer(tmp_path: Path) -> N
     ahead = await Hosted(tmp_path).create()
     await ahead.push("gone", commit_of(b"old"))
     store = ahead.forge.store
-    behind = Forge(store, ahead.forge.chunks, ahead.clock, SystemEntropy(), lambda: "n2")
+    behind = Forge(
+        store=store, chunks=ahead.forge.chunks, clock=ahead.clock, entropy=SystemEntropy(), host=lambda: "n2"
+    )
     held, new = behind.find("r"), commit_of(b"new")
     await ahead.point("gone", None)
     await ahead.push("main", new)

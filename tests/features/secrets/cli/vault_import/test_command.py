@@ -19,7 +19,7 @@ from aspenfs.features.secrets.cli.vault_import.importer import (
     MountPaths,
 )
 from aspenfs.features.secrets.cli.vault_import.source import Refused, SourceVault
-from aspenfs.host import exact_json
+from aspenfs.formats import exact_json
 from aspenfs.outgoing.command_client import HttpClient
 from tests.features.secrets.core.transit.api import Api
 

@@ -10,8 +10,8 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.policies.policy import Acl, AclPolicy
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.features.access.core.policies.policy import Acl, AclPolicy
+from aspenfs.features.access.core.request import SecretsOperation
 from aspenfs.features.secrets.cli.vault_import.policies import PolicyPlan, SourcePolicy
 from aspenfs.features.secrets.cli.vault_import.source import Refused, SourceVault
 from tests.features.secrets.cli.vault_import.destination import Node, outcomes, rule
@@ -147,7 +147,7 @@ def test_a_mount_that_cannot_be_replaced_is_put_back(monkeypatch: pytest.MonkeyP
     here = Node()
     before = here.read("sys/mounts")
     refusal = Mock(side_effect=errors.InvalidArgument("it is refused"))
-    monkeypatch.setattr("aspenfs.access.core.system.mount_requests._new_mount", refusal)
+    monkeypatch.setattr("aspenfs.features.access.core.system.mount_requests._new_mount", refusal)
     assert outcomes(here.take(Vault({}, "secret"))) == {"secret": "failed"}
     assert here.read("sys/mounts") == before
 

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from aspenfs.access.core.request import SecretsResponse
-from aspenfs.access.core.storage import ENTRIES
+from aspenfs.features.access.core.request import SecretsResponse
+from aspenfs.features.access.core.storage import ENTRIES
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from tests.support.secrets.engines import Bench, ask, bench
 

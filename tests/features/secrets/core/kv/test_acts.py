@@ -4,7 +4,7 @@ import json
 
 from aspenfs.features.secrets.core.kv.acts import ERASURE_KEPT_NS, ERASURES
 from aspenfs.state_machine import levels
-from aspenfs.state_machine.attribution import Writer, WritingAs
+from aspenfs.state_machine.history.attribution import Writer, WritingAs
 from tests.features.secrets.core.kv.api import Kv
 from tests.support.secrets.engines import run
 

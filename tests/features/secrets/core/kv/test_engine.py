@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsResponse
-from aspenfs.access.core.storage import ENTRIES
+from aspenfs.features.access.core.request import SecretsResponse
+from aspenfs.features.access.core.storage import ENTRIES
 from aspenfs.features.secrets.core.kv.engine import merged
 from tests.features.secrets.core.kv.api import Kv
 from tests.support.secrets.engines import run

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.fields import show_time
-from aspenfs.access.core.request import CallerIdentity
+from aspenfs.features.access.core.fields import show_time
+from aspenfs.features.access.core.request import CallerIdentity
 from tests.features.secrets.core.kv.api import METADATA, VALUES, VERSIONS, Kv
 from tests.support.secrets.engines import ask, run
 

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.storage import ENTRIES, ENTRIES_END
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.storage import ENTRIES, ENTRIES_END
 from aspenfs.features.secrets.core.kv import engine
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.memory_trail import audited

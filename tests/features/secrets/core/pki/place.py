@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.x509.oid import NameOID
 
-from aspenfs.access.core.request import ROOT, CallerIdentity, SecretsResponse
+from aspenfs.features.access.core.request import ROOT, CallerIdentity, SecretsResponse
 from aspenfs.features.secrets.core.pki import PkiEngine
 from tests.support.secrets.engines import Bench, ask, bench
 

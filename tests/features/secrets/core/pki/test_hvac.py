@@ -9,7 +9,7 @@ import hvac.exceptions
 import pytest
 from starlette.routing import BaseRoute
 
-from aspenfs.access.web import vault
+from aspenfs.features.access.web import vault
 from tests.features.secrets.core.pki.place import Openssl, certificate, csr
 from tests.support.secrets.cores import Secrets
 from tests.support.web.serving import served

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.pki import tidy
+from aspenfs.features.secrets.core.pki.handlers import tidy
 from aspenfs.features.secrets.core.pki.sans import NAMES_MAX
 from tests.features.secrets.core.pki.place import Place, certificate, csr
 from tests.support.secrets.engines import run

@@ -9,9 +9,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation
-from aspenfs.access.core.schema import ApiRoute
 from aspenfs.crypto.pem import certificate_pem
+from aspenfs.features.access.core.request import SecretsOperation
+from aspenfs.features.access.core.schema import ApiRoute
 from aspenfs.features.secrets.core.pki.engine import ROUTES
 from tests.features.secrets.core.pki.place import Place, csr
 from tests.support.secrets.engines import run

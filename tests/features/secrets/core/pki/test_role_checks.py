@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.x509.oid import NameOID, ObjectIdentifier
 
 from aspenfs import errors
-from aspenfs.access.core.request import ROOT, CallerIdentity
+from aspenfs.features.access.core.request import ROOT, CallerIdentity
 from aspenfs.features.secrets.core.pki import der
 from tests.features.secrets.core.pki.place import Place, certificate, csr
 from tests.support.secrets.cores import Secrets

@@ -8,8 +8,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from aspenfs import errors
-from aspenfs.access.core.request import CallerIdentity, Person
-from aspenfs.access.core.router import CallerCredentials
+from aspenfs.features.access.core.request import CallerIdentity, Person
+from aspenfs.features.access.core.router import CallerCredentials
 from aspenfs.features.secrets.core.ssh import keys
 from tests.features.secrets.tree.user import as_root
 from tests.support.secrets.cores import ROOT, Secrets

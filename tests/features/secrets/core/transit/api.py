@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsResponse
+from aspenfs.features.access.core.request import SecretsResponse
 from aspenfs.features.secrets.core.transit import TransitEngine
 from tests.support.secrets.engines import Bench, ask, bench
 

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.access.core.request import DONE
+from aspenfs.features.access.core.request import DONE
 from aspenfs.features.secrets.core.transit.keys import VERSION_MAX
 from tests.features.secrets.core.transit.api import ALL, ENCRYPTING, SIGNING, Api, b64, vault_backup
 from tests.support.secrets.engines import ask, run

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation, SecretsRequest
+from aspenfs.features.access.core.request import SecretsOperation, SecretsRequest
 from tests.features.secrets.core.transit.api import Api, b64
 from tests.support.secrets.engines import run
 from tests.support.sizes import sized

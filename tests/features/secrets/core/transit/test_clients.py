@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.access.web import vault
+from aspenfs.features.access.web import vault
 from tests.features.secrets.core.transit.api import b64
 from tests.support.secrets.cores import Secrets
 from tests.support.waiting import DEADLINE_S

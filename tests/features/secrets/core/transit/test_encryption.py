@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsResponse
-from aspenfs.access.core.storage import ENTRIES
+from aspenfs.features.access.core.request import SecretsResponse
+from aspenfs.features.access.core.storage import ENTRIES
 from tests.features.secrets.core.transit.api import ENCRYPTING, SIGNING, Api, b64
 from tests.support.secrets.engines import ask, run
 from tests.support.sizes import sized

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.keywrap import aes_key_wrap_with_padding
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from aspenfs import errors
-from aspenfs.access.core.request import DONE
+from aspenfs.features.access.core.request import DONE
 from aspenfs.features.secrets.core.transit import key_import
 from aspenfs.features.secrets.core.transit.asymmetric import to_der
 from tests.features.secrets.core.transit.api import Api, b64

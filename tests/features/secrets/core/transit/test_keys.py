@@ -3,7 +3,7 @@
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.request import DONE
+from aspenfs.features.access.core.request import DONE
 from tests.features.secrets.core.transit.api import ALL, ENCRYPTING, SIGNING, Api, b64
 from tests.support.secrets.engines import ask, run
 from tests.support.trio_loop import in_trio

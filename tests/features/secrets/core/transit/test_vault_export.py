@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.request import DONE
+from aspenfs.features.access.core.request import DONE
 from aspenfs.features.secrets.core.transit.backup import write_backup
 from aspenfs.features.secrets.core.transit.vault_export import export_kind, read_export
 from tests.features.secrets.core.transit.api import ALL, ENCRYPTING, SIGNING, Api, b64

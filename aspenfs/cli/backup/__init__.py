@@ -1,0 +1,1 @@
+"""`aspen backup`, `aspen restore` and `aspen recover`."""

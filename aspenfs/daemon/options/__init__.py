@@ -1,0 +1,1 @@
+"""Mount options: parsing them, remembering them, and reconciling them with fstab."""

@@ -1,0 +1,1 @@
+"""The keeper, and the daemon's side of a restart that keeps the mount."""

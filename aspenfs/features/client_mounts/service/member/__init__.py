@@ -1,0 +1,1 @@
+"""What runs on a member: its sessions with clients. Start with `server.py`."""

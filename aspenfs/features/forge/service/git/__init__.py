@@ -1,0 +1,1 @@
+"""Runs git, and keeps the packs and copies of repositories that it needs on this host."""

@@ -1,0 +1,1 @@
+"""The earlier values of keys: listing, rolling back and erasing them."""

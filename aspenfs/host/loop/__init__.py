@@ -1,0 +1,1 @@
+"""What the daemon's event loop runs on: descriptors, timers, recurring work and listeners."""

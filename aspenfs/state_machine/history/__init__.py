@@ -1,0 +1,1 @@
+"""The past of rows: former values of keys with their writers, and snapshots."""
