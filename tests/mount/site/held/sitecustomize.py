@@ -2,6 +2,8 @@
 
 The test writes the name into `hold` in the state directory. The daemon renames that file to `held` when such
 a transaction comes, and goes on when the file is gone.
+
+The daemon also records files only on request, since the tests count versions and deletions.
 """
 
 import os
@@ -14,7 +16,9 @@ if "aspenfs.cli.daemon" in " ".join(sys.orig_argv):
     from aspenfs.features.files.core.layout import DIRENT_PREFIX
     from aspenfs.features.files.core.transaction import Transaction
     from aspenfs.state_machine.types import delete
+    from tests.support.mount.shifted_clock.sitecustomize import take_no_scheduled_moments
 
+    take_no_scheduled_moments()
     hold = Path(os.environ["ASPEN_STATE_DIR"], "hold")
     held = hold.with_name("held")
     apply = Transaction.apply

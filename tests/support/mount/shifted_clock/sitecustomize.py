@@ -17,7 +17,7 @@ def _shift(path: str) -> None:
     SystemClock.time_ns = lambda _: time.time_ns() + seconds[0] * 10**9
 
 
-def _skip_scheduled_moments() -> None:
+def take_no_scheduled_moments() -> None:
     from aspenfs.features.snapshots.service.history_schedule import HistorySchedule
 
     async def take_none(_) -> None:
@@ -31,4 +31,4 @@ if "aspenfs.cli.daemon" in " ".join(sys.orig_argv):
     if "ASPEN_CLOCK_SHIFT" in os.environ:
         _shift(os.environ["ASPEN_CLOCK_SHIFT"])
     if "ASPEN_NO_SCHEDULED_MOMENTS" in os.environ:
-        _skip_scheduled_moments()
+        take_no_scheduled_moments()
