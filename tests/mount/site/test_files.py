@@ -277,6 +277,21 @@ def test_versions_include_those_of_a_folder_that_stood_in_for_a_while(share):
     assert share.kim.get(page.link("Deleted files")).texts("#former/li/span/a") == ["f"]
 
 
+@pytest.mark.parametrize("closed_mode", ["700", "744"])
+def test_a_folder_that_was_closed_for_a_while_hides_only_what_it_had_then(share, closed_mode):
+    for script in (
+        f"mkdir w; printf old | tee w/f w/early; chown -R {SHARE_ID}:{SHARE_ID} w",
+        f"chown 0:0 w; chmod {closed_mode} w; rm w/early; printf private | tee w/f w/hidden",
+        f"rm w/hidden; printf new | tee w/f w/late; chown -R {SHARE_ID}:{SHARE_ID} w",
+    ):
+        take_moment(share.team)
+        share.team.sh(f"cd {share.folder}; {script}")
+    assert share.replace("w/f", b"uploaded").status_code == 204  # the newest moment has the closed folder
+    (share.folder / "w/late").unlink()
+    assert versions_of(share, "w/f") == [["new", "old"]]
+    assert share.kim.get(f"{share.url}/w?tab=deleted").texts("#former/li/span/a") == ["late", "early"]
+
+
 def test_a_read_only_file_is_not_replaced(share):
     for content in b"first", b"second":
         share.write("notes", content)

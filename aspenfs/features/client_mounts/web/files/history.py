@@ -80,6 +80,19 @@ class PathHistory:
 
     # --- moments ---
 
+    # What a folder had while it was closed to the share counts as absent, as for `aspen files history`.
+    # Root's `cp -a` closes each folder that it fills, and that must not hide the other moments.
+
+    async def _child(self, folder: Entry | None, name: bytes) -> Entry | None:
+        with suppress(errors.AccessDenied):
+            return await self._mount.child(folder, name)
+        return None
+
+    async def _names_after(self, folder: Entry, after: bytes) -> list[bytes]:
+        with suppress(errors.AccessDenied):
+            return await self._mount.names(folder, after, _NAMES_AT_ONCE)
+        return []
+
     async def _follow(self, link: bytes) -> int | None:
         """Returns the moment that a name in .snapshots stands for, or None if the share has none such."""
         self._steps += 1
@@ -100,7 +113,7 @@ class PathHistory:
             way = list[Entry]()
             for name in (_name_of(moment), *self._mount.export.paths[0].path.split(b"/"), *self._names):
                 self._steps += 1
-                if (entry := await self._mount.child(entry, name)) is None:
+                if (entry := await self._child(entry, name)) is None:
                     break
                 way.append(entry)
             self._states[moment] = _State(moment, entry, [step.version for step in way[1:]])
@@ -197,11 +210,10 @@ class PathHistory:
         """
         if folder is None or not folder.is_folder or (later and later.version == folder.version):
             return
-        mount = self._mount
-        while names := await mount.names(folder, after, _NAMES_AT_ONCE):
+        while names := await self._names_after(folder, after):
             lost = names
             if later is not None and later.is_folder:
-                remaining = await mount.names(later, after, _NAMES_AT_ONCE)
+                remaining = await self._names_after(later, after)
                 if len(remaining) == _NAMES_AT_ONCE:  # it says nothing about the names behind its last
                     names = [name for name in names if name <= remaining[-1]]
                 lost = sorted(set(names).difference(remaining))
@@ -210,8 +222,8 @@ class PathHistory:
                 after = names[-1]
             for name in lost:
                 self._steps += 1
-                if await mount.child(present, name) is None:
-                    yield name, await mount.child(folder, name)
+                if await self._mount.child(present, name) is None:
+                    yield name, await self._child(folder, name)
             self._steps += len(names) // _NAMES_A_STEP
             yield after, None
 
