@@ -292,6 +292,17 @@ def test_a_folder_that_was_closed_for_a_while_hides_only_what_it_had_then(share,
     assert share.kim.get(f"{share.url}/w?tab=deleted").texts("#former/li/span/a") == ["late", "early"]
 
 
+def test_a_file_that_was_deleted_after_a_wrong_chmod_of_its_folder_is_listed(share):
+    for script in (
+        f"mkdir w; printf old > w/f; chown -R {SHARE_ID}:{SHARE_ID} w",
+        "chmod 644 w",
+        "chmod 755 w; rm w/f",
+    ):
+        share.team.sh(f"cd {share.folder}; {script}")
+        take_moment(share.team)
+    assert share.kim.get(f"{share.url}/w?tab=deleted").texts("#former/li/span/a") == ["f"]
+
+
 def test_a_read_only_file_is_not_replaced(share):
     for content in b"first", b"second":
         share.write("notes", content)
@@ -309,6 +320,7 @@ def test_a_refusal_has_its_cause_in_the_visitors_words(team, share):
     assert "owner and mode" in share.upload("roots/new", b"x").json()["error"]
     (share.folder / "private").touch(0o600)
     assert "owner and mode" in alert(share.kim.submit(share.kim.get(f"{share.url}/private"), "delete", 403))
+    assert "owner and mode" in alert(share.kim.get(f"{share.url}/private?download", 403))
     (share.folder / "private").unlink()
     assert "may only read" in share.upload("new", b"x", by=share.max).json()["error"]
     share.set_quota()

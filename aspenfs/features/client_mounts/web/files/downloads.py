@@ -47,6 +47,7 @@ async def answer(
 ) -> Response:
     """Returns the response for a download. Its body is sent after `mount` has ended, so it needs another."""
     file = await _file(visit, mount, names)
+    await mount.call("release", await mount.open(file))  # here a refusal still becomes a page
     stamp = mount.stamp(file)
     kind = image_type(await mount.read_start(file, _SIGNATURE_BYTES)) if is_own_image(visit) else None
     part = requested_part(visit.request.headers, file.attr.size, stamp)

@@ -78,7 +78,7 @@ class PathHistory:
         self._states: dict[int, _State] = {}  # by moment, each one that this request has examined
         self._steps = 0
 
-    # --- moments ---
+    # --- closed folders ---
 
     # What a folder had while it was closed to the share counts as absent, as for `aspen files history`.
     # Root's `cp -a` closes each folder that it fills, and that must not hide the other moments.
@@ -90,8 +90,13 @@ class PathHistory:
 
     async def _names_after(self, folder: Entry, after: bytes) -> list[bytes]:
         with suppress(errors.AccessDenied):
-            return await self._mount.names(folder, after, _NAMES_AT_ONCE)
+            names = await self._mount.names(folder, after, _NAMES_AT_ONCE)
+            if names:  # a folder of mode 644 lists its names, but is closed too
+                await self._mount.child(folder, names[0])
+            return names
         return []
+
+    # --- moments ---
 
     async def _follow(self, link: bytes) -> int | None:
         """Returns the moment that a name in .snapshots stands for, or None if the share has none such."""
@@ -223,7 +228,7 @@ class PathHistory:
             for name in lost:
                 self._steps += 1
                 if await self._mount.child(present, name) is None:
-                    yield name, await self._child(folder, name)
+                    yield name, await self._mount.child(folder, name)
             self._steps += len(names) // _NAMES_A_STEP
             yield after, None
 
