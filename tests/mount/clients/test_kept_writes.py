@@ -205,6 +205,16 @@ def test_a_crash_keeps_the_bytes_of_appends_and_raises_no_warning_for_a_key_that
     assert kept_on(host) == {"files/crashed.log.append": REST, "kv/crashed.log.append": REST}
 
 
+def test_a_crash_right_after_a_sync_fails_no_writer(member, host):
+    with open(host.mountpoint / "files/synced.log", "ab", buffering=0) as log:
+        for line in b"1\n", b"2\n":
+            log.write(line)
+        host.call("sync")
+        host.crash()
+        log.write(b"3\n")
+    assert member.sh("cat files/synced.log") == "1\n2\n3\n"
+
+
 # Like Python at its exit, it repeats a failed write after it has closed the file of its lock.
 REPEATS = """import contextlib, fcntl, os
 log = os.open("files/repeated.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_DSYNC)
