@@ -41,6 +41,11 @@ def finished(mount: Mount) -> Path:
     return compact(mount.state / "state")
 
 
+def keep_no_history(mount: Mount) -> None:
+    """The end of a minute could record a damaged row, and `aspen check` would name it until that expires."""
+    mount.aspen("files", "keep", "off")
+
+
 def test_a_damaged_row_is_named_and_the_rest_goes_on(own_mount: Mount) -> None:
     docs = own_mount.mountpoint / "files" / "docs"
     docs.mkdir()
@@ -120,6 +125,7 @@ def test_whatever_byte_has_changed_no_wrong_one_is_read(own_mount: Mount) -> Non
 
 def test_a_node_alone_gives_damaged_rows_up_and_keeps_all_else(own_mount: Mount) -> None:
     """A key, bytes of a file, an inode, and a name, whose key makes the node refuse to start."""
+    keep_no_history(own_mount)
     files = own_mount.mountpoint / "files"
     for name in ("bytes", "inode", "name-of-it", "other"):
         (files / "docs").mkdir(exist_ok=True)
@@ -152,6 +158,7 @@ def test_a_node_alone_gives_damaged_rows_up_and_keeps_all_else(own_mount: Mount)
 
 
 def test_a_repair_keeps_snapshots_and_names_one_that_has_lost_a_row(own_mount: Mount) -> None:
+    keep_no_history(own_mount)
     files, old, large = (
         own_mount.mountpoint / "files",
         own_mount.mountpoint / ".snapshots/one/files",

@@ -13,7 +13,11 @@ import pytest
 
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
-from tests.support.mount.file_history import start_without_scheduled_moments, take_moment
+from tests.support.mount.file_history import (
+    start_without_scheduled_moments,
+    take_moment,
+    without_scheduled_moments,
+)
 from tests.support.mount.scripts import orphans
 from tests.support.mount.storing import ask, aspen, refused
 from tests.support.waiting import DEADLINE_S, wait_for
@@ -237,7 +241,8 @@ def test_the_rights_on_a_version_outlast_a_takeover(node: Node) -> None:
     top = f".snapshots/{take_moment(node)}/files"
     script = f"{BOB} cat {top}/shared {top}/private 2>/dev/null"
     assert node.sh(script, check=False) == "old\n"
-    node.restart()
+    with without_scheduled_moments(node):
+        node.restart()
     assert node.sh(script, check=False) == "old\n"
 
 

@@ -2,7 +2,8 @@
 
 import struct
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
@@ -31,10 +32,16 @@ def skip_scheduled_moments(nodes: Iterable) -> None:
         node.environment["ASPEN_NO_SCHEDULED_MOMENTS"] = "1"
 
 
+@contextmanager
+def without_scheduled_moments(node) -> Iterator[None]:
+    """The same for a daemon that starts in this block. Other commands are still forked, which is quicker."""
+    with patch.dict(node.environment):
+        skip_scheduled_moments([node])
+        yield
+
+
 def start_without_scheduled_moments(cluster):
-    """The same for the first daemon of a single node. Its commands are still forked, which is quicker."""
-    with patch.dict(cluster[1].environment):
-        skip_scheduled_moments(cluster)
+    with without_scheduled_moments(cluster[1]):
         return cluster.start()
 
 
